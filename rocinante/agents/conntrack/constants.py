@@ -69,8 +69,6 @@ DEFAULT_UDP_TIMEOUT_S: Final = 30
 entry last for one timeout, and only a scan renews them."""
 SCAN_INTERVAL_FACTOR: Final = 10
 """Minimum ratio of the interval between table scans to the duration of a scan."""
-CLOSED_LOOKUPS_MAX: Final = 10_000
-"""Number of closed connections without events up to which a scan looks them up, and still skips the others."""
 LATE_SCAN_S: Final = 4.0
 """Time by which the end of a scan may be late before the flows that need its renewal are looked up instead."""
 RESCAN_DELAY_S: Final = 1.0

@@ -10,7 +10,7 @@ from __future__ import annotations
 from operator import gt
 
 from rocinante.agents.conntrack import constants
-from rocinante.agents.conntrack.entry import ESTABLISHED, TCP, ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.entry import ASSURED, ESTABLISHED, TCP, ConntrackEntry
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NEVER, LocalFlow
 from rocinante.agents.conntrack.flow_table import FlowTable
 from rocinante.agents.conntrack.record_conversion import (
@@ -111,10 +111,11 @@ class Copies:
 
     def get_margin_s(self, entry: ConntrackEntry, value: bytes) -> int:
         """Returns the time by which a copy outlasts its record. A single exchange, as in a flood, needs none."""
+        if entry.protocol == TCP and entry.tcp_state != ESTABLISHED:
+            return 0
         default_s = self._table.get_default_timeout_s(entry)
-        is_open = entry.protocol != TCP or entry.tcp_state == ESTABLISHED
-        is_stream = entry.status & ConntrackStatus.ASSURED or sum(get_counters(value)[::2]) > 2
-        return default_s if is_open and is_stream and default_s <= constants.SHORT_TIMEOUT_S else 0
+        is_stream = entry.status & ASSURED or sum(get_counters(value)[::2]) > 2
+        return default_s if is_stream and default_s <= constants.SHORT_TIMEOUT_S else 0
 
     def extend_timeout_if_due(self, flow: LocalFlow, entry: ConntrackEntry) -> None:
         """Keeps a scanned entry from expiring while its flow may be alive at another gateway."""

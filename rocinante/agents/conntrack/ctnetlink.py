@@ -1,9 +1,7 @@
 """Access to the kernel's conntrack table over ctnetlink: events, table dumps, and changes to entries.
 
 Each of the three uses its own socket, so that a long dump neither delays events nor gets mixed with installation
-errors. A classic BPF socket filter (linux/filter.h) drops the events that the agent itself causes, because installing
-half a million entries during a takeover would overflow the buffer. The filter can also drop TCP handshake events, which
-make up two thirds of a new connection's events and all events of a SYN flood."""
+errors."""
 
 from __future__ import annotations
 
@@ -38,11 +36,11 @@ from rocinante.agents.conntrack.entry import (
     EntryDecoder,
     decode_expectation_master,
 )
+from rocinante.agents.conntrack.event_filter import BPF_INSTRUCTION_BYTES, build_event_filter
 from rocinante.agents.conntrack.netlink import MalformedMessage
 from rocinante.agents.conntrack.obsolete_events import drop_obsolete_events
 from rocinante.agents.conntrack.sysctl import NO_ZONES
 from rocinante.agents.errors import AgentError
-from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, unpack_extensions
 
 _NETLINK_NETFILTER: Final = 12
@@ -144,8 +142,8 @@ def read_queued(sock: NetlinkSocket) -> Iterator[bytes]:
 class ConntrackEventReader:
     """Receives conntrack events from the kernel.
 
-    Events caused by the socket with the port ID `ignored_port` are filtered out, as are TCP handshake events unless
-    `half_open` is set. `overrun` is set when events were lost, and the caller clears it when it rescans the table."""
+    `build_event_filter` describes `ignored_port` and `half_open`. `overrun` is set when events were lost, and the
+    caller clears it when it rescans the table."""
 
     def __init__(
         self,
@@ -415,56 +413,3 @@ class CtnetlinkClient:
             for response in read_queued(self._socket):
                 rejected.update((sequence, error) for error, sequence in netlink.iter_errors(response))
         return rejected
-
-
-_BPF_INSTRUCTION: Final = struct.Struct("=HBBI")
-BPF_INSTRUCTION_BYTES: Final = _BPF_INSTRUCTION.size
-_LOAD_WORD = 0x20
-_LOAD_BYTE = 0x30
-_LOAD_BYTE_AT_X = 0x50
-_LOAD = 0x00
-_LOAD_X = 0x01
-_COPY_A_TO_X = 0x07
-_JUMP_IF_EQUAL, _RETURN = 0x15, 0x06
-_SKF_AD_NLATTR: Final = 0xFFFF_F000 + 12
-"""BPF extension that returns the offset of the first attribute of type X, searching from offset A, or 0 if there is
-none."""
-_SKF_AD_NLATTR_NEST: Final = 0xFFFF_F000 + 16
-"""BPF extension that returns the offset of the first attribute of type X nested in the attribute at offset A, or 0."""
-_PORT_OFFSET: Final = 12
-_ATTRIBUTES_OFFSET: Final = 20
-_PROTOINFO = 4
-_TCP = 1
-_STATE = 1
-_HALF_OPEN_STATES: Final = (TcpState.SYN_SENT, TcpState.SYN_RECV, TcpState.SYN_SENT2)
-_ACCEPT, _DROP = "take", "drop"
-
-
-def build_event_filter(ignored_port: int, *, half_open: bool) -> bytes:
-    """Builds the BPF program that drops events caused by the socket with the port ID `ignored_port` and, unless
-    `half_open` is set, TCP handshake events."""
-    instructions: list[tuple[int, int, str]] = [
-        (_LOAD_WORD, _PORT_OFFSET, ""),
-        (_JUMP_IF_EQUAL, int.from_bytes(struct.pack("=I", ignored_port), "big"), _DROP),
-    ]
-    if not half_open:
-        instructions.append((_LOAD, _ATTRIBUTES_OFFSET, ""))
-        for kind, extension in (
-            (_PROTOINFO, _SKF_AD_NLATTR),
-            (_TCP, _SKF_AD_NLATTR_NEST),
-            (_STATE, _SKF_AD_NLATTR_NEST),
-        ):
-            instructions += [(_LOAD_X, kind, ""), (_LOAD_BYTE, extension, ""), (_JUMP_IF_EQUAL, 0, _ACCEPT)]
-        instructions += [
-            (_COPY_A_TO_X, 0, ""),
-            (_LOAD_BYTE_AT_X, 4, ""),
-            *((_JUMP_IF_EQUAL, int(state), _DROP) for state in _HALF_OPEN_STATES),
-        ]
-    label_positions = {_ACCEPT: len(instructions), _DROP: len(instructions) + 1}
-    program = [
-        _BPF_INSTRUCTION.pack(code, label_positions[label] - index - 1 if label else 0, 0, operand)
-        for index, (code, operand, label) in enumerate(instructions)
-    ]
-    return b"".join(
-        (*program, _BPF_INSTRUCTION.pack(_RETURN, 0, 0, 0xFFFF_FFFF), _BPF_INSTRUCTION.pack(_RETURN, 0, 0, 0))
-    )

@@ -17,7 +17,7 @@ from typing import Final
 
 from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, INSTALL_BATCH_SIZE, SHORT_TIMEOUT_S
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.entry import PROTOCOL_OFFSET, TCP, ConntrackEntry
+from rocinante.agents.conntrack.entry import ESTABLISHED, PROTOCOL_OFFSET, TCP, ConntrackEntry
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NEVER, LocalFlow
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.record_conversion import (
@@ -155,6 +155,8 @@ class FlowInstaller:
         changes: list[EntryChange] = []
         for key in keys:
             value = self._remote_flows.get(key)
+            if (local_flow := self._local_flows.get(key)) and local_flow.value == value and local_flow.written_ms == -1:
+                continue  # it was installed before its commit
             local_flow = self._get_current_flow(key, value)
             if value is not None and read_cut_time_ms(value) is not None:
                 if local_flow is not None:
@@ -275,8 +277,9 @@ class FlowInstaller:
             value = local_value[:8] + value[8:]
         if (entry := record_to_entry(key, value, now_ms)) is None:  # the record is about to expire
             return self._plan_entry_update(key, local_value, None) if value[STATE_OFFSET] in CLOSED_STATES else None
-        status = entry.status | local_value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS
-        return key, value, self._complete_copy(entry._replace(status=status), value)
+        if missing_flags := local_value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS & ~entry.status:
+            entry = entry._replace(status=entry.status | missing_flags)
+        return key, value, self._complete_copy(entry, value)
 
     def _complete_copy(self, entry: ConntrackEntry, value: bytes) -> ConntrackEntry:
         """Returns the entry with the longer timeout of a copy (copies.py), and a state that passes its packets."""
@@ -356,7 +359,7 @@ class FlowInstaller:
     def _is_mere_renewal(self, flow: LocalFlow, value: bytes) -> bool:
         """Returns whether a record only extends a connection whose entry the scans keep alive (copies.py). An update
         would undo the short timeout of a reset that the kernel has not validated."""
-        is_established = flow.is_liberal and value[STATE_OFFSET] == TcpState.ESTABLISHED and len(value) <= WIDE_BYTES
+        is_established = flow.is_liberal and value[STATE_OFFSET] == ESTABLISHED and len(value) <= WIDE_BYTES
         is_extended = self._table.is_long_lived(flow) and times_ms(value)[0] >= times_ms(flow.value)[0]
         return is_established and is_extended and not state_differs(value, flow.value)
 
@@ -368,7 +371,7 @@ class FlowInstaller:
         key, value, entry = change
         for existing in self._ctnetlink.find_conflicts(entry):
             existing_key, existing_value = entry_to_record(existing, self._table.now_ms, 0)
-            if existing[_IDENTITY_FIELDS] == entry[_IDENTITY_FIELDS]:
+            if existing[_IDENTITY_FIELDS] == entry[_IDENTITY_FIELDS] and not is_tuple_reused(value, existing_value):
                 if not is_earlier_connection_stage(existing_value, value):
                     return False
                 if not _can_update_in_place(existing_value, change):

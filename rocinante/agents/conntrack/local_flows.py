@@ -92,10 +92,6 @@ class LocalFlows:
         self._is_active_active = is_active_active
         self.flows_to_set_liberal: list[LocalFlow] = []
         """Connections for which the caller must disable TCP window checks."""
-        self._unreported_closes: set[bytes] = set()
-        """Flows that a scan has found in TIME_WAIT without an event, so that their removal may cause none either."""
-        self.skips_closed = False
-        """Whether the current scan may skip the entries in TIME_WAIT."""
 
     def __len__(self) -> int:
         return len(self.table.flows)
@@ -160,8 +156,7 @@ class LocalFlows:
             return
         flow = self.get(key)
         if flow is None or (from_event and is_tuple_reused(value, flow.value)):
-            # The kernel prepares each part of a dump in advance, so a destroy event can overtake it.
-            if not (from_dump and (ended := self.queue.ended.get(key)) and ended.last_scan == table.scan_number):
+            if not (from_dump and self._has_ended_during_scan(key)):
                 self._add_flow(key, value, entry, from_event=from_event, is_stale=is_stale)
             return
         flow.last_scan = table.scan_number
@@ -169,10 +164,14 @@ class LocalFlows:
             self._update_from_scan(flow, value, entry, is_stale=is_stale)
             return
         self.traffic.observe_event(flow)
-        self._unreported_closes.discard(key)
         if entry.status & ASSURED and not flow.value[STICKY_FLAGS_OFFSET] & ASSURED:
             table.counters.unassured -= 1
         self._update_flow(flow, value, entry, has_packets=True)
+
+    def _has_ended_during_scan(self, key: bytes) -> bool:
+        """The kernel prepares each part of a dump in advance, so the event of an end can overtake it."""
+        ended = self.queue.ended.get(key)
+        return key in self.new_flows.closed_during_scan if ended is None else ended.last_scan == self.table.scan_number
 
     def _add_flow(self, key: bytes, value: bytes, entry: ConntrackEntry, *, from_event: bool, is_stale: bool) -> None:
         # An event for a half-open connection, such as a mark change, may omit the state.
@@ -180,8 +179,6 @@ class LocalFlows:
             return
         if (flow := self.new_flows.add(key, value, entry, from_event=from_event, is_stale=is_stale)) is None:
             return
-        if not from_event and entry.tcp_state == TIME_WAIT:
-            self._unreported_closes.add(key)
         if entry.has_counters and flow.packet_ms == NEVER and self.orphans.lacks_record(flow):
             self.orphans.handle_deleted_records([key])  # a copy whose flow has ended while no agent was running
         if self._is_active_active:
@@ -193,8 +190,6 @@ class LocalFlows:
         has_new_state = entry.tcp_state not in (NO_STATE, previous[STATE_OFFSET])  # a stale event may lack it
         if has_new_state and flow.packet_ms >= table.scan_started_ms and is_earlier_connection_stage(value, previous):
             return  # an event has overtaken this part of the dump
-        if has_new_state and entry.tcp_state == TIME_WAIT:
-            self._unreported_closes.add(flow.key)
         had_client = flow.client_packet_ms != NEVER
         has_packets = not is_stale and traffic.observe_entry(flow, entry)
         if flow.key in self.queue.delayed:
@@ -291,20 +286,16 @@ class LocalFlows:
         """Starts a table scan, during which the caller passes every conntrack entry to `on_entry`."""
         table = self.table
         table.scan_number, table.scan_started_ms = table.scan_number + 1, table.now_ms
-        self._unreported_closes = set(filter(self.get, self._unreported_closes))
-        self.skips_closed = table.last_full_scan_ms > 0 and len(self._unreported_closes) <= constants.CLOSED_LOOKUPS_MAX
+        self.new_flows.closed_during_scan.clear()
 
     def list_unseen_flows(self) -> list[LocalFlow]:
-        """Returns the flows that the current scan has not found. If it skips the entries in TIME_WAIT, such a flow
-        is included only if its record has expired, or if no event has reported its close."""
+        """Returns the flows that the current scan has not found. Scans skip the entries in TIME_WAIT, and their expiry
+        causes no event (event_filter.py), so such a flow is included once its record has expired."""
         now, scan_number = self.table.now_ms.to_bytes(8), self.table.scan_number
-        skipped_state = TIME_WAIT if self.skips_closed else None
-        unreported = self._unreported_closes
         return [
             flow
             for flow in self.table.flows.values()
-            if flow.last_scan < scan_number
-            if flow.value[STATE_OFFSET] != skipped_state or flow.value < now or (unreported and flow.key in unreported)
+            if flow.last_scan < scan_number and (flow.value[STATE_OFFSET] != TIME_WAIT or flow.value < now)
         ]
 
     def finish_scan(self, unseen: list[LocalFlow] | None = None) -> int:
@@ -316,7 +307,7 @@ class LocalFlows:
             for flow in (self.list_unseen_flows() if unseen is None else unseen)
             if flow.last_scan < table.scan_number and self.get(flow.key) is flow
         ]
-        table.counters.missed += len(missing)
+        table.counters.missed += sum(flow.value[STATE_OFFSET] != TIME_WAIT for flow in missing)
         lost_count = self.removals.finish_scan(missing)
         table.last_full_scan_ms = self.new_flows.last_written_ms = table.scan_started_ms
         self.new_flows.was_sole_forwarder = False

@@ -29,6 +29,7 @@ from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, pack_extensions, unpack_extensions
 
 _REPLICATED_STATUS: Final = int(ConntrackStatus.SEEN_REPLY | ConntrackStatus.ASSURED)
+_UPDATED_STATUS: Final = _REPLICATED_STATUS | int(ConntrackStatus.EXPECTED)
 _CONFIRMED: Final = int(ConntrackStatus.CONFIRMED)
 """The CONFIRMED status bit, which every entry in the table has. The kernel treats a status without it as an attempt to
 clear the bit, and rejects the request."""
@@ -278,7 +279,7 @@ def encode_update(entry: ConntrackEntry, sequence: int, default_timeouts_s: Sequ
     rejects the request."""
     default_s = default_timeouts_s[default_timeout_index(entry.protocol, entry.status)]
     timeout_s = min(entry.timeout_s, _get_max_timeout_s(entry.extras, default_s))
-    values = entry.status & (_REPLICATED_STATUS | ConntrackStatus.EXPECTED) | _CONFIRMED, timeout_s, entry.mark
+    values = entry.status & _UPDATED_STATUS | _CONFIRMED, timeout_s, entry.mark
     if entry.protocol == TCP:
         encoded = _UPDATE_TCP(entry, sequence, *values, entry.tcp_state if entry.tcp_state <= _STATE_MAX else 0)
     else:

@@ -1,7 +1,11 @@
 """Starts to track the entries that have no flow yet, and decides whether the cluster needs them. Performs no I/O.
 
 An entry from an event is new. One that a scan finds may be older than its record, because another gateway may have
-carried the traffic while no agent ran here, and it may be a copy that a previous agent has installed."""
+carried the traffic while no agent ran here, and it may be a copy that a previous agent has installed.
+
+A connection that has closed before the agent reads its first event is ignored, because no gateway installs a closed
+record. It is written only to replace the record of an earlier connection, or if another gateway may have a part of it.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +45,8 @@ class NewFlows:
         self._traffic = traffic
         self._queue = queue
         self._removals = removals
+        self.closed_during_scan: set[bytes] = set()
+        """Closed connections that are not tracked, and that the current dump may still show as open."""
         self.asymmetric_flow_ms = 0
         """The last time at which a flow began here whose responses may reach another gateway."""
         self.is_flooded = False
@@ -55,7 +61,7 @@ class NewFlows:
     def add(
         self, key: bytes, value: bytes, entry: ConntrackEntry, *, from_event: bool, is_stale: bool
     ) -> LocalFlow | None:
-        """Tracks an entry, unless it is out of scope, is part of a flood, has closed within the delay, or was cut."""
+        """Tracks an entry, unless it is out of scope, is part of a flood, has already closed, or was cut."""
         table, queue = self._table, self._queue
         scope = table.scope
         if (previous := table.flows.get(key)) is not None:
@@ -71,11 +77,13 @@ class NewFlows:
             is_urgent, self.asymmetric_flow_ms = True, table.now_ms if from_event else self.asymmetric_flow_ms
         if self.is_flooded and not is_assured and not is_urgent:
             return None
+        if entry.tcp_state in CLOSED_STATES and table.remote_flows.is_synced and not is_urgent:
+            if table.scan_started_ms != table.last_full_scan_ms:
+                self.closed_during_scan.add(key)
+            return None
         if queue.delay_ms:
             # Only its record makes a drain wait for a flow that the operator's own rules have sent to a backend.
             is_urgent = is_urgent or (entry.status & DST_NAT != 0 and not self._removals.balancer.is_balanced(entry))
-            if entry.tcp_state in CLOSED_STATES and table.remote_flows.is_synced and not is_urgent:
-                return None
         flow = LocalFlow(key, value, table.scan_number, table.now_ms if from_event else 0)
         if remote_value is not None and (cut_ms := read_cut_time_ms(remote_value)) is not None:
             # The first event of a new TCP connection always includes its state.

@@ -1,7 +1,7 @@
 """Schedules the scans of the conntrack table, and passes their entries to `LocalFlows`.
 
-A scan finds the changes for which the kernel sends no event, such as a timeout that a packet has extended. It
-normally skips the closed connections (dump_decoder.py)."""
+A scan finds the changes for which the kernel sends no event, such as a timeout that a packet has extended. All but the
+first skip the closed connections (dump_decoder.py)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Final
 
 from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.ctnetlink import ConntrackTableDumper, CtnetlinkClient
-from rocinante.agents.conntrack.entry import ASSURED, ConntrackEntry
+from rocinante.agents.conntrack.entry import ASSURED, TIME_WAIT, ConntrackEntry
 from rocinante.agents.conntrack.flow_poller import FlowPoller
 from rocinante.agents.conntrack.local_balancer import ScanObserver
 from rocinante.agents.conntrack.local_flows import LocalFlows
@@ -63,9 +63,8 @@ class TableScanner:
         self.lost_count = 0
         self._local_flows.start_scan()
         self._observer = observer = self._local_flows.removals.balancer.observe_scan()
-        self.dump.start(
-            skips_closed=self._local_flows.skips_closed, closed=None if observer is None else observer.closed
-        )
+        is_repeated = self._local_flows.table.last_full_scan_ms > 0
+        self.dump.start(skips_closed=is_repeated, closed=None if observer is None else observer.closed)
 
     def request_scan(self, delay_s: float) -> None:
         """Makes a scan start within this time, or after the current one. It never postpones one, because a flood causes
@@ -131,5 +130,5 @@ class TableScanner:
 
 
 def _is_established(value: bytes) -> bool:
-    """Returns whether a record has a TCP connection that has completed its handshake."""
-    return value[STATE_OFFSET] != _NO_STATE and value[STICKY_FLAGS_OFFSET] & ASSURED != 0
+    """Returns whether a record has a TCP connection that has completed its handshake, and is not in TIME_WAIT."""
+    return value[STATE_OFFSET] not in (_NO_STATE, TIME_WAIT) and value[STICKY_FLAGS_OFFSET] & ASSURED != 0

@@ -38,13 +38,19 @@ class BusyPair:
     def wait(self, seconds: float) -> None:
         self.scheduler.run_until(self.scheduler.now + seconds)
 
+    def swap_roles(self) -> None:
+        self.active.set_active(False)
+        self.standby.set_active(True)
+        self.active, self.standby = self.standby, self.active
+        self.wait(1)
+
     def make_busy(self) -> None:
         """Lets the active agent believe that it has just read many events."""
         gateway = self.active.agent.gateway
         gateway._sharing.pacer.note_read(4_000, gateway._monotonic())
 
-    def create(self, protocol: int, port: int = 0) -> EndpointPair:
-        return EndpointPair(protocol, (bytes((10, 1, 0, 2)), port or next(self._ports)), (SERVER, 80))
+    def create(self, protocol: int, port: int = 0, sequence: int = 1_000) -> EndpointPair:
+        return EndpointPair(protocol, (bytes((10, 1, 0, 2)), port or next(self._ports)), (SERVER, 80), sequence)
 
     def open(self, protocol: int = TCP) -> EndpointPair:
         """Performs a handshake, or one exchange of datagrams."""

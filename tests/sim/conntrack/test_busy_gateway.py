@@ -24,34 +24,63 @@ def lose_events(host):
     next(item for item in host.netlink.sockets.values() if item.groups).overflow()
 
 
-def test_closed_connection_costs_one_record_and_no_scan(monkeypatch):
+def test_connection_that_closes_before_its_events_are_read_is_not_shared():
+    pair = BusyPair()
+    pair.close(flow := pair.open())
+    pair.wait(2 * constants.SCAN_INTERVAL_S)
+    metrics = get_metrics(pair.active)
+    assert (metrics.records, metrics.flows) == (0, 0)
+    assert not pair.get_record(flow)
+
+
+def test_connection_that_reuses_the_tuple_of_an_unshared_one_survives_a_move_back():
+    pair = BusyPair()
+    pair.close(first := pair.open())
+    pair.wait(1)
+    pair.swap_roles()
+    second = pair.create(TCP, first.user.port, sequence=2**30)
+    assert pair.exchange(second, SYN, 0)
+    pair.wait(1)
+    pair.swap_roles()
+    assert pair.active.netlink.kernel.find(second.ct_tuple)[0].tcp.state == TcpState.ESTABLISHED
+    assert pair.exchange(second)
+
+
+def test_copy_in_time_wait_carries_the_rest_of_a_response():
+    """A repeated FIN takes an entry to TIME_WAIT while the other side is still sending."""
+    pair = BusyPair()
+    flow, kernel = pair.open(), pair.active.netlink.kernel
+    pair.wait(1)
+    fin = flow.user.send(0, FIN | ACK)
+    for packet in (fin, fin):
+        assert pair.deliver(packet, [flow.server, flow.user])
+    assert kernel.find(flow.ct_tuple)[0].tcp.state == TcpState.TIME_WAIT
+    pair.wait(60)
+    pair.swap_roles()
+    assert pair.deliver(flow.server.send(100), [flow.user, flow.server])
+
+
+def test_closed_connection_costs_no_scan_and_no_event(monkeypatch):
     pair = BusyPair()
     flows = [pair.open() for _ in range(20)]
+    pair.wait(1)
     for flow in flows:
         pair.close(flow)
     pair.wait(1)
     assert {pair.get_record(flow)[STATE_OFFSET] for flow in flows} == {TcpState.TIME_WAIT}
-    converted = []
+    converted, events = [], get_metrics(pair.active).events
     monkeypatch.setattr(
         "rocinante.agents.conntrack.local_flows.entry_to_record",
         lambda *arguments: converted.append(arguments) or entry_to_record(*arguments),
     )
     pair.wait(100)
-    assert len(converted) <= 2, "the decoder learns the layout"
+    assert len(converted) <= 4, "each decoder learns the layout"
     assert get_metrics(pair.active).flows == len(flows)
     pair.wait(50)
     metrics = get_metrics(pair.active)
-    assert (metrics.records, metrics.flows, metrics.missed) == (len(flows), 0, 0)
+    assert (metrics.records, metrics.flows, metrics.missed, metrics.events) == (2 * len(flows), 0, 0, events)
+    assert not get_metrics(pair.standby).flows
     assert not any(map(pair.get_record, flows))
-
-
-def test_closed_connection_whose_expiry_was_not_reported_is_forgotten():
-    pair = BusyPair()
-    flow = pair.open()
-    pair.close(flow)
-    pair.active.netlink.kernel.find(flow.ct_tuple)[0].has_events = False
-    pair.wait(160)
-    assert not get_metrics(pair.active).flows
 
 
 def test_scan_finds_a_close_whose_events_were_lost():
@@ -253,7 +282,7 @@ def test_response_at_the_copy_of_a_syn_is_written():
     assert pair.get_record(flow)[STATE_OFFSET] == TcpState.SYN_RECV
 
 
-def test_entry_without_events_is_followed_until_it_is_removed():
+def test_scan_finds_the_close_of_an_entry_without_events():
     pair = BusyPair()
     for _ in range(3):
         pair.close(pair.open())
@@ -264,32 +293,23 @@ def test_entry_without_events_is_followed_until_it_is_removed():
     pair.close(flow)
     pair.wait(constants.SCAN_INTERVAL_S + 1)
     assert pair.get_record(flow)[STATE_OFFSET] == TcpState.TIME_WAIT
-    kernel.remove(entry)
-    pair.wait(constants.SCAN_INTERVAL_S + 3)
-    assert not pair.get_record(flow)
 
 
-def test_scan_that_an_event_has_overtaken_does_not_reopen_a_connection():
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_scan_that_an_event_has_overtaken_does_not_reopen_a_connection(is_shared):
     pair = BusyPair()
-    flow, local_flows, prepared = pair.open(), pair.active.agent.gateway._local_flows, []
+    flow, gateway, prepared = pair.open(), pair.active.agent.gateway, []
+    if is_shared:
+        pair.wait(0.1)
+    gateway._local_flows.start_scan()
     (dump := ConntrackTableDumper(pair.active.netlink.open)).start()
     dump.read(prepared.append)
     pair.close(flow)
     pair.wait(0.1)
-    local_flows.on_scanned_entry(*prepared)
+    gateway._local_flows.on_entry(*prepared, from_event=False, from_dump=True)
     pair.wait(1.1)
-    assert pair.get_record(flow)[STATE_OFFSET] == TcpState.TIME_WAIT
-
-
-def test_scan_that_overtakes_the_event_of_a_close_still_skips_afterward(monkeypatch):
-    monkeypatch.setattr("rocinante.agents.conntrack.constants.CLOSED_LOOKUPS_MAX", 0)
-    pair = BusyPair()
-    flow, gateway = pair.open(), pair.active.agent.gateway
-    pair.wait(1)
-    pair.close(flow)
-    gateway._scan_synchronously()
-    pair.wait(constants.SCAN_INTERVAL_S + 1)
-    assert gateway._local_flows.skips_closed
+    record = pair.get_record(flow)
+    assert (record and record[STATE_OFFSET]) == (TcpState.TIME_WAIT if is_shared else None)
 
 
 def test_connection_that_is_first_seen_half_closed_gets_no_window_checks():

@@ -163,7 +163,7 @@ def test_agent_replicates_connection_lifecycle(
         flow_server.wait_for(lambda texts: any("CLOSE_WAIT" in text for text in texts))
         external_client.change([before._replace(tcp_state=7), during._replace(timeout_s=1)])
         flow_server.wait_for(lambda texts: any("TIME_WAIT" in text for text in texts))
-        external_client.change([before._replace(tcp_state=7, timeout_s=1)])
+        external_client.change([before._replace(tcp_state=8, timeout_s=1)])
         flow_server.wait_for(lambda texts: not texts)
 
 

@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 import pytest
 
 from rocinante.agents.conntrack.constants import EVENT_BUFFER_SHARE_BYTES, EVENTS_BUFFER_BYTES
-from rocinante.agents.conntrack.ctnetlink import ConntrackTableDumper, CtnetlinkClient
+from rocinante.agents.conntrack.ctnetlink import ConntrackEventReader, ConntrackTableDumper, CtnetlinkClient
 from rocinante.agents.conntrack.dump_decoder import ClosedEntries
 from rocinante.agents.conntrack.netlink_requests import encode_update
 from rocinante.agents.control_client import send_control_request
@@ -75,6 +75,21 @@ def test_agent_reads_events_again_after_its_buffer_has_overflowed(pair):
         events = read_status(active)["events"]
         table.delete([entry])
         wait_until(lambda: read_status(active)["events"] > events, active.read_agent_log)
+
+
+def test_kernel_drops_only_the_expiry_of_an_entry_in_time_wait(pair):
+    _, standby = pair
+    states = TcpState.TIME_WAIT, TcpState.TIME_WAIT, TcpState.CLOSE
+    entries = [build_entry(5_000 + n)._replace(tcp_state=state, status=14) for n, state in enumerate(states)]
+    updated, destroyed = [], []
+    with open_in(standby, CtnetlinkClient) as table, open_in(standby, lambda: ConntrackEventReader(1)) as events:
+        assert not table.create(entries)
+        table.delete(entries[:1])
+        table.set_timeouts([(entry, 0) for entry in entries[1:]])
+        wait_until(lambda: not table.look_up(entries))
+        events.read(updated.append, lambda entry, _port: destroyed.append(entry))
+    assert {entry[:4] for entry in updated} == {entry[:4] for entry in entries}
+    assert [entry[:4] for entry in destroyed] == [entries[0][:4], entries[2][:4]]
 
 
 def test_dump_skips_and_counts_the_closed_entries_of_the_kernel(pair):

@@ -266,7 +266,7 @@ def test_unattended_close_ends_only_an_earlier_record(close_age_s, outcome):
 
 
 @pytest.mark.parametrize(
-    ("connection", "age_s", "lost_count"), [(UDP, 0, 1), (UDP, 125, 0), (CLOSED, 0, 0), (HALF_OPEN, 0, 0)]
+    ("connection", "age_s", "lost_count"), [(UDP, 0, 1), (UDP, 125, 0), (CLOSED, 140, 0), (HALF_OPEN, 0, 0)]
 )
 def test_scan_counts_a_missing_copy_as_lost_unless_it_may_have_expired(connection, age_s, lost_count):
     gateway = create_gateway()

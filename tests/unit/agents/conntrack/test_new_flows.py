@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rocinante.agents.conntrack.entry import NO_STATE, ConntrackStatus
+from rocinante.agents.conntrack.entry import NO_STATE
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.agents.conntrack.traffic import Carrier
@@ -196,6 +196,7 @@ def test_flood_hides_a_new_flow_unless_another_gateway_needs_it(reason):
     gateway = create_gateway(GatewayRole.ACTIVE_ACTIVE if reason == "asymmetry" else GatewayRole.ACTIVE)
     flows = gateway.local_flows
     if reason in ("entry", "end"):
+        gateway.add_original(TCP)
         gateway.add_original(CLOSED)
     if reason == "end":
         flows.on_destroy(CLOSED._replace(timeout_s=0))
@@ -216,12 +217,11 @@ def test_only_events_count_toward_a_flood_or_an_asymmetric_route(from_event):
 
 
 @pytest.mark.parametrize(
-    ("has_dnat", "is_balanced", "is_synced", "is_written"),
-    [(False, False, True, False), (False, False, False, True), (True, False, True, True), (True, True, True, False)],
+    ("role", "is_synced", "is_written"),
+    [(GatewayRole.ACTIVE, True, False), (GatewayRole.ACTIVE, False, True), (GatewayRole.ACTIVE_ACTIVE, True, True)],
 )
-def test_delay_skips_a_closed_connection_unless_it_may_have_a_record(has_dnat, is_balanced, is_synced, is_written):
-    gateway = create_gateway(**ROUTED)
-    gateway.remote_flows.is_synced, gateway.local_flows.queue.delay_ms = is_synced, 1_000
-    gateway.local_flows.removals.balancer.is_balanced = lambda _entry: is_balanced
-    gateway.local_flows.on_entry(CLOSED._replace(status=CLOSED.status | ConntrackStatus.DST_NAT * has_dnat))
+def test_closed_connection_is_not_written_unless_it_may_have_a_record(role, is_synced, is_written):
+    gateway = create_gateway(role)
+    gateway.remote_flows.is_synced = is_synced
+    gateway.local_flows.on_entry(CLOSED)
     assert bool(gateway.flush()) is is_written
