@@ -148,6 +148,15 @@ def may_contain_status_records(batch: bytes) -> bool:
     return stride is not None and may_contain_status_key(batch, HEADER_BYTES, stride)
 
 
+def may_match_kind(flow_filter: FlowFilter, kind: BatchKind) -> bool:
+    """Returns False if a filter's networks exclude the address family of a kind of batch. The watches of services
+    select IPv6 keys, so this spares them the IPv4 flows of busy gateways."""
+    if kind == BatchKind.VARIABLE or not flow_filter.networks:
+        return True
+    key_bytes = KEY_V4_BYTES if kind == BatchKind.V4 else KEY_V6_BYTES
+    return any(network.key_bytes == key_bytes for network in flow_filter.networks)
+
+
 def filter_batch(batch: bytes, info: BatchInfo, flow_filter: FlowFilter) -> bytes:
     """Returns a batch with the records of a valid batch that match a filter, ignoring its origin condition.
 
@@ -156,6 +165,8 @@ def filter_batch(batch: bytes, info: BatchInfo, flow_filter: FlowFilter) -> byte
         flow_filter = replace(flow_filter, origin="")
     if flow_filter.is_empty and not (flow_filter.hides_status and may_contain_status_records(batch)):
         return batch
+    if not may_match_kind(flow_filter, info.kind):
+        return b""
     if info.count <= _SCALAR_RECORDS_MAX and info.kind in PAIRS:
         kept = [key + value for key, value in iter_pairs(batch, info) if flow_filter.matches(key, value, "")]
         if len(kept) in (0, info.count):

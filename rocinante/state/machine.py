@@ -16,6 +16,8 @@ from typing import Final, NamedTuple
 from weakref import WeakSet
 
 from rocinante.errors import InvalidArgument, ResourceExhausted
+from rocinante.flows import BatchKind, FlowFilter
+from rocinante.flows.matching import may_match_kind
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants
 from rocinante.state.applier import CommandApplier
@@ -133,11 +135,13 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
             self._applier.upgrade_cluster_version(index, term, data)
             self._position = AppliedPosition(index, term)
 
-    def track_reassignments(self) -> None:
-        """Sets `FlowChangeEvent.reassigned` in all later PUT events, which costs a lookup per written record."""
-        if not self._tables.tracks_reassignments:
+    def track_reassignments(self, flow_filter: FlowFilter) -> None:
+        """Sets `FlowChangeEvent.reassigned` in all later PUT events that may match a filter, which costs a lookup per
+        written record."""
+        kinds = {kind for kind in BatchKind if may_match_kind(flow_filter, kind)}
+        if not kinds <= self._tables.reassignment_kinds:
             with self.lock:
-                self._tables.tracks_reassignments = True
+                self._tables.reassignment_kinds |= kinds
 
     def track_holders(self) -> None:
         """Sets `FlowChangeEvent.holders` in all later DELETE events, which takes 8 bytes per flow."""
@@ -460,7 +464,7 @@ class StateMachine(FlowReadMixin, LeaseReads, LinkExportReads, StickTableReads):
             old_tables, links = self._state.tables, state.tables.links
             links.hold_ms, links.started_ms = old_tables.links.hold_ms, old_tables.links.started_ms
             state.tables.retired_stores = [*old_tables.get_all_stores(), *self._state.sticks.all_row_stores()]
-            state.tables.tracks_reassignments = old_tables.tracks_reassignments
+            state.tables.reassignment_kinds = old_tables.reassignment_kinds
             if old_tables.holders is not None:
                 state.tables.track_holders()
             self._applier.close()

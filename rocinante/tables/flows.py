@@ -17,7 +17,7 @@ import numpy as np
 
 from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
-from rocinante.flows import FlowFilter, TcpState, times_ms
+from rocinante.flows import BatchKind, FlowFilter, TcpState, times_ms
 from rocinante.flows.batch import split_batch, view_value_fields
 from rocinante.flows.key import KEY_V6_BYTES
 from rocinante.tables import constants
@@ -79,8 +79,8 @@ class FlowTables:
         """Value of `ClusterVersion.protected_status` for the entry being applied."""
         self.now_ms = 0
         """The cluster time at the start of the entry being applied."""
-        self.tracks_reassignments = False
-        """Whether every write reports the flows whose backend it changes (`reassignments.py`). Not replicated."""
+        self.reassignment_kinds: frozenset[BatchKind] = frozenset()
+        """The kinds of batches whose writes report the backends that they change (reassignments.py). Not replicated."""
         self.holders: HolderMasks | None = None
         """Set by `track_holders`. Not replicated."""
         self.duplicates: DuplicateFlowCounter | None = None

@@ -44,12 +44,13 @@ class ReassignmentDetector:
         self._tables = tables
         self._now_ms = max(now_ms, tables.now_ms)
         self._before: list[tuple[RawArray, BulkFlowLookup]] = []
-        if tables.tracks_reassignments:
+        self._is_tracked = batch.info.kind in tables.reassignment_kinds
+        if self._is_tracked:
             self._before = [(keys, self._look_up(keys)) for keys in _iter_candidates(tables, batch) if keys.size]
 
     def annotate(self, change: FlowChangeEvent) -> FlowChangeEvent:
         """Returns the write's event with `reassigned` set, or unchanged if reassignments are not tracked."""
-        if not self._tables.tracks_reassignments:
+        if not self._is_tracked:
             return change
         moved: dict[bytes, bytes] = {}
         for keys, before in self._before:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from rocinante.flows import iter_pairs, packed, unpacked, validate_batch
+from rocinante.flows import FlowFilter, iter_pairs, packed, unpacked, validate_batch
 from rocinante.flows.batch import (
     BatchKind,
     build_fixed_width_batch,
@@ -149,7 +149,7 @@ def run_workload(seed, version):
     workload = Workload(seed, has_decisions=version >= 7)
     cluster = Cluster()
     upgrade_driver(cluster, version)
-    cluster.machine.track_reassignments()
+    cluster.machine.track_reassignments(FlowFilter())
     for session in SESSIONS:
         cluster.do(CommandKind.SESSION_OPEN, session=session)
     is_linked = seed % 2

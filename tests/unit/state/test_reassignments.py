@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from rocinante.flows import decode_batch, encode_batch, packed
+from rocinante.flows import FlowFilter, decode_batch, encode_batch, packed
 from rocinante.flows.field_mask import FieldMask
 from rocinante.state.command import CommandKind
 from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions
@@ -30,7 +30,7 @@ B = "10.0.0.2:80"
 @pytest.fixture
 def cluster():
     cluster = linked_cluster()
-    cluster.machine.track_reassignments()
+    cluster.machine.track_reassignments(FlowFilter())
     return cluster
 
 
@@ -50,6 +50,16 @@ def test_put_reports_only_changed_backends(cluster, encode):
     for batch in encode_batch(records):
         cluster.do(CommandKind.FLOW_PUT, encode_put("dc2", encode(batch)))
     assert take_moves(cluster) == {flow(number).key: B for number in range(0, 100, 3)}
+
+
+def test_ipv4_batches_are_tracked_only_once_a_watch_can_match_them():
+    cluster = linked_cluster()
+    cluster.machine.track_reassignments(FlowFilter.parse(address=["2001:db8::1"]))
+    put(cluster, "dc2", flow(1, backend=A))
+    assert [change.reassigned for change in cluster.history.pop().flows] == [None]
+    cluster.machine.track_reassignments(FlowFilter.parse(address=["10.0.0.0/8"]))
+    put(cluster, "dc2", flow(1, 2, backend=B))
+    assert take_moves(cluster) == {flow(1).key: B}
 
 
 def test_layout_is_not_a_move_but_name_is(cluster):

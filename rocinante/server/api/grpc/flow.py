@@ -149,7 +149,7 @@ class FlowService(GrpcService):
         if request.await_links:
             self._node.links.check_caught_up()
         if request.reassignments:
-            self._state.track_reassignments()
+            self._state.track_reassignments(view.flow_filter)
         if holder is not None:
             self._state.track_holders()
         options = WatchOptions(
