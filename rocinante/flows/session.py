@@ -74,6 +74,10 @@ class StatusKind(IntEnum):
     RETURN_ADDRESS = 7
 
 
+LOGOUT_PORT: Final = 255
+"""The source port of the status record of a browser's logout, which belongs to no service."""
+
+
 def session_flow(service: str, key: str | bytes) -> FlowTuple:
     """Returns the flow that stores a session's backend. A string key is encoded as UTF-8. Raises FlowError, whose
     message never contains the key."""
@@ -110,7 +114,7 @@ def listing_flow_by_hash(service: str, source: bytes) -> FlowTuple:
     return FlowTuple(SESSION_ZONE, SESSION_PROTOCOL, source, LISTING_PORT, _pack_service(service), 0)
 
 
-def status_flow(service: str, kind: StatusKind, name: str) -> FlowTuple:
+def status_flow(service: str, kind: int, name: str) -> FlowTuple:
     """Returns the flow of a status record. A long service name may be abbreviated. Raises FlowError."""
     stored = abbreviate_service(service)
     destination = bytes([ord(stored[0]) | _STATUS_BIT]) + stored[1:].encode().ljust(_ADDRESS_BYTES - 1, b"\0")

@@ -14,8 +14,10 @@ QUOTED_CHARACTERS_MAX: Final = 100
 SESSION_TIMEOUT_S: Final = 3_600.0
 """Idle timeout of a browser session."""
 SESSION_RENEW_AFTER_S: Final = 300.0
-REVOKED_SESSIONS_MAX: Final = 100_000
-"""Maximum number of logged-out browser sessions that are remembered. Each is kept until its cookie expires."""
+REVOKED_SESSIONS_MAX: Final = 10_000
+"""Maximum number of browser sessions that one node logs out within `SESSION_TIMEOUT_S`."""
+LOGOUT_LIFETIME_MS: Final = 2 * 1000 * int(SESSION_TIMEOUT_S)
+"""Covers a cookie that a lagging node has renewed after the logout."""
 AUDIT_LINES_MAX: Final = 100_000
 """Maximum number of audit records waiting to be written. Further records are dropped and counted."""
 AUDIT_BACKLOG_LINES: Final = 20_000

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import httpx
 import pytest
 
+from rocinante.errors import Unavailable
 from rocinante.net.tokens import TokenSet, bearer_header
 from rocinante.server.api.rest import RestServer
 from rocinante.server.auth import constants
@@ -78,6 +79,28 @@ def test_logout_revokes_copies_of_session_cookie(secured: RestHarness) -> None:
     assert secured.http.delete("/v1/login").headers["set-cookie"].partition("=")[2].startswith("; Max-Age=0")
     assert not secured.http.cookies
     assert httpx.get(f"http://127.0.0.1:{secured.server.port}/v1/login", cookies=copied_cookies).status_code == 401
+    other = RestServer(secured.node, host="127.0.0.1", port=0, threads=2, policy_store=make_policy_store())
+    other.start()
+    try:
+        url = f"http://127.0.0.1:{other.port}/v1/login"
+        assert httpx.get(url, cookies=copied_cookies).status_code == 401
+        log_in(secured, "reads keys")
+        assert httpx.get(url, cookies=dict(secured.http.cookies)).status_code == 200
+    finally:
+        other.stop()
+    assert secured.json("GET", "/v1/flows", headers=bearer_header(ADMIN))["flows"] == []
+
+
+def test_logout_deletes_cookie_if_cluster_cannot_store_it(secured: RestHarness, monkeypatch) -> None:
+    def refuse(*_arguments, **_options):
+        raise Unavailable("no leader")
+
+    log_in(secured, "reads keys")
+    copied_cookies = dict(secured.http.cookies)
+    monkeypatch.setattr(secured.node, "propose", refuse)
+    assert secured.http.delete("/v1/login").status_code == 200
+    assert not secured.http.cookies
+    assert httpx.get(f"http://127.0.0.1:{secured.server.port}/v1/login", cookies=copied_cookies).status_code == 401
 
 
 def test_login_rejects_unknown_or_missing_token(secured: RestHarness) -> None:
@@ -117,7 +140,7 @@ def test_cross_site_form_is_rejected_without_authentication(rest: RestHarness, o
 
 def test_session_cookie_works_on_any_node_unless_expired_or_forged(monkeypatch: pytest.MonkeyPatch) -> None:
     policy = make_policy_store().policy
-    first_node, second_node = BrowserSessionManager(), BrowserSessionManager()
+    first_node, second_node = BrowserSessionManager(lambda _: False), BrowserSessionManager(lambda _: False)
     cookie = first_node.create_session(policy, hash_token(TOKENS["reads keys"]))
     session = second_node.find_session(policy, cookie)
     assert session is not None
@@ -135,3 +158,5 @@ def test_session_cookie_works_on_any_node_unless_expired_or_forged(monkeypatch: 
     assert first_node.find_session(policy, renewed) is not None
     first_node.revoke_session(policy, renewed)
     assert first_node.find_session(policy, renewed) is None, "a renewed cookie belongs to the same session"
+    monkeypatch.setattr(constants, "REVOKED_SESSIONS_MAX", 1)
+    assert first_node.revoke_session(policy, first_node.create_session(policy, hash_token(ADMIN))) is None

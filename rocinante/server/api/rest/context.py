@@ -110,7 +110,9 @@ class RestServerState:
 
     def __post_init__(self, consensus_slots: int) -> None:
         self.policy_store.track_auth_store(self.node.state)
-        self.browser_sessions = BrowserSessionManager()
+        self.browser_sessions = BrowserSessionManager(
+            lambda flow: any(self.node.state.get_flows([flow.key()], self.node.now_ms()))
+        )
         self.metrics = RestMetrics()
         self.closing = threading.Event()
         self._consensus_slots = threading.BoundedSemaphore(consensus_slots)

@@ -3,12 +3,16 @@ login routes. A browser presents a token once and then uses a cookie that script
 
 from __future__ import annotations
 
+import logging
 from typing import Any, Final
 
 from rocinante import error_fragments
-from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, Unauthenticated
+from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, RocinanteError, Unauthenticated
+from rocinante.flows import FlowRecord
+from rocinante.formats.flow_messages import encode_put_batch
 from rocinante.identity import format_id
 from rocinante.net.tokens import token_from_header
+from rocinante.server.api.handlers.flows import encode_put_body
 from rocinante.server.api.rest.context import RestContext, RestServerState
 from rocinante.server.api.rest.http import JsonObject, RestResponse, json_response
 from rocinante.server.api.rest.routing import STRING, JsonBody, RouteGroup, path_param, response_spec
@@ -27,6 +31,10 @@ from rocinante.server.auth.permissions import (
 )
 from rocinante.server.auth.policy import BY_TOKEN, UNKNOWN_TOKEN, hash_token
 from rocinante.server.auth.principal import Principal
+from rocinante.state.command import CommandKind
+from rocinante.tables.flow_commands import encode_origin
+
+logger = logging.getLogger(__name__)
 
 CERT_NAMES_KEY: Final = "rocinante.certificate_names"
 """The WSGI environ key for the names in the client certificate, if the client presented one."""
@@ -179,7 +187,18 @@ def log_in(ctx: RestContext) -> RestResponse:
 def log_out(ctx: RestContext) -> RestResponse:
     """Logs a browser out by ending the session of its cookie.
 
-    Does nothing if the request has no session cookie."""
-    ctx.server.browser_sessions.revoke_session(ctx.server.policy_store.policy, ctx.credentials.cookie)
+    Every node then rejects the copies of that cookie. If the cluster cannot store the logout, only this node does. Does
+    nothing if the request has no session cookie."""
+    if flow := ctx.server.browser_sessions.revoke_session(ctx.server.policy_store.policy, ctx.credentials.cookie):
+        record = FlowRecord(flow, deadline_ms=ctx.node.now_ms() + constants.LOGOUT_LIFETIME_MS)
+        body = encode_put_body(ctx.node, encode_origin(ctx.datacenter), encode_put_batch([record], "logout"))
+        try:
+            ctx.run_synchronously(_store(ctx, body))
+        except RocinanteError as error:  # the browser must still drop its cookie
+            logger.warning("cannot store a logout, so other nodes accept its cookie until it expires: %s", error)
     expired_cookie = format_set_cookie(ctx.server, "", is_secure=ctx.is_secure)
     return json_response({}, headers={"Set-Cookie": expired_cookie})
+
+
+async def _store(ctx: RestContext, body: bytes) -> None:
+    await ctx.propose(CommandKind.FLOW_PUT, body)
