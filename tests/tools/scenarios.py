@@ -7,14 +7,18 @@ from __future__ import annotations
 from typing import Final
 
 SCENARIOS: Final = {
-    "routed datacenters": "e2e/layer4/test_routed_sites.py::test_only_clients_of_dead_backends_reconnect",
+    "routed datacenters": (
+        "e2e/layer4/test_routed_sites.py::test_flows_of_both_families_survive_a_slow_wan_with_a_small_mtu"
+    ),
     "VRRP": "e2e/layer4/test_vrrp_pair.py::test_failed_checks_and_restarts_end_no_connection_and_move_no_address",
     "Raft under faults": "faults/test_faults.py::test_short_fault_scenario_violates_no_invariants",
     "the first start": "integration/node/test_histories.py::test_empty_majority_serves_nothing_until_a_disk_returns",
     "membership": "integration/node/test_membership.py",
     "backups": "integration/node/test_restored_cluster.py",
     "snapshots": "integration/node/test_snapshots.py::test_follower_recovers_from_kill_during_snapshot_transfer",
-    "TLS and tokens": "integration/tls/test_secret.py",
+    "TLS and tokens": (
+        "integration/tls/test_secret.py::test_open_cluster_is_secured_and_its_secret_replaced_under_writes"
+    ),
     "grpcio": "integration/tls/test_grpcio.py",
     "links": "integration/links/test_e2e_load.py",
     "an upgrade and a rollback": "compatibility/test_rolling_upgrade.py",
@@ -23,7 +27,7 @@ SCENARIOS: Final = {
     "the logs of every data format": "compatibility/test_replay.py",
     "the released API and data": "compatibility/test_released.py",
     "sticky sessions": "integration/agents/affinity/test_proxies.py",
-    "the proxies' guarantees": "differential/proxies/test_guarantees.py",
+    "the proxies' guarantees": "differential/proxies/test_guarantees.py::test_refused_request_stays_refused",
     "HAProxy": "integration/agents/haproxy/test_haproxy.py",
     "IPVS": "integration/agents/ipvs/test_agent.py",
     "rate limits": "integration/agents/ratelimit",
@@ -40,7 +44,9 @@ SCENARIOS: Final = {
     "invalid input": "fuzz/test_targets.py",
     "generated files": "golden",
     "Kubernetes": "integration/kubernetes/test_pod.py",
-    "packages and units": "e2e/packaging",
+    "the units": "e2e/packaging/test_units.py",
+    "the version": "e2e/packaging/test_version.py",
+    "alerts and dashboards": "e2e/packaging/test_monitoring.py",
     "the collection": "e2e/ansible/test_collection.py",
     "the test tools": "tools",
 }

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 SEEDS = [3, 5, 6, 7, 9, 14, 15, 19, 22, 24, 25, 26, 27, 33, 35, 36, 41, 42, 44, 48, 53, 54, 55, 56, 59, 75]
 """Short runs that together inject every kind of fault."""
-LINKED_SEEDS = [10, 30, 710_020]
+LINKED_SEEDS = [10, 30]
 STICK_SEEDS = [1_007, 1_010]
 LEASE_SEEDS = [1_003, 1_013]
 CONDITIONAL_WRITE_SEEDS = [1_001, 1_009, 1_011, 1_012, 1_020]
@@ -36,6 +36,7 @@ REGRESSION_SEEDS = {
     21019: "the demoted one of two voters had one more entry than the other, which still considered its vote necessary",
     42715: "messages were reordered, and each response made the leader resend its entire window",
     41352: "the commit index went back after a corrupt snapshot was replaced by an older one",
+    710_020: "late commands of a broken link stream replaced those of the next one, and a deletion was missed",
     578344203: "a conditional write with a past deadline did not return the live record of another origin",
 }
 """Additional seeds that each found a bug, with a description of it."""
