@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Final
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument
@@ -24,12 +25,18 @@ from rocinante.flows import (
     iter_pairs,
     validate_batch,
 )
-from rocinante.flows.batch import Buffer, encode_single_batch
+from rocinante.flows.batch import HEADER_BYTES, PAIRS, Buffer, build_batch, encode_single_batch
+from rocinante.flows.batch_bytes import check_fixed_records
 from rocinante.flows.columnar import unpacked
 from rocinante.flows.ipv4_mapped import unmap_batch
 from rocinante.flows.key import unmap_key
 from rocinante.formats import flow_objects
 from rocinante.pb.v1 import flow_pb2 as pb
+
+_SMALL_IPV4_HEADERS: Final = {
+    HEADER_BYTES + count * PAIRS[BatchKind.V4].size: build_batch(BatchKind.V4, count, ()) for count in range(1, 17)
+}
+"""By the size of their batch. Checking a header field by field costs more than checking so few records."""
 
 
 def to_invalid_argument(error: FlowError, field_path: str = "") -> InvalidArgument:
@@ -138,6 +145,9 @@ def sanitize_batch(batch: Buffer, field_path: str = "batch") -> Buffer:
     Validation is strict and covers the header, the sizes and every record, including those of a packed batch. Raises
     InvalidArgument, naming the record and the field."""
     try:
+        if type(batch) is bytes and _SMALL_IPV4_HEADERS.get(len(batch)) == batch[:HEADER_BYTES]:
+            check_fixed_records(memoryview(batch))
+            return batch
         records_max, bytes_max = limits.FLOW_BATCH_RECORDS_MAX, limits.FLOW_BATCH_BYTES_MAX
         fixed = unpacked(batch, records_max=records_max, bytes_max=bytes_max)
         info = validate_batch(fixed, records_max=records_max, bytes_max=bytes_max)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from functools import partial
 from itertools import groupby, repeat
+from operator import itemgetter
 from typing import Final
 
 from rocinante.errors import InvalidArgument, RocinanteError
@@ -60,6 +61,7 @@ from rocinante.tables.flows import FlowTables
 _SESSION_OPEN_KIND: Final = int(CommandKind.SESSION_OPEN)
 _SESSION_CLOSE_KIND: Final = int(CommandKind.SESSION_CLOSE)
 _TIMESTAMP_LAYOUT: Final = struct.Struct(">Q")
+_get_kind_and_body: Final = itemgetter(0, 4)
 _EVENTS_OVERHEAD_BYTES: Final = 200
 
 
@@ -254,9 +256,7 @@ class CommandApplier:
             return []
         members = state.sessions.select_new(commands, first, RUN_KINDS)
         run = FlowWriteRun(state.tables, state.now_ms, state.cluster_version)
-        for kind, _, _, _, body in members:
-            run.execute(kind, body)
-        run.flush()
+        run.execute(list(map(_get_kind_and_body, members)))
         self._record_flow_writes(run)
         encoded = [outcome if isinstance(outcome, bytes) else encode_outcome(outcome) for outcome in run.outcomes]
         return state.sessions.cache_while_new(members, encoded, state.session_clock_ms)

@@ -13,7 +13,7 @@ from typing import Final
 
 import numpy as np
 
-from rocinante.flows.batch import BatchKind, build_batch, build_variable_length_batch
+from rocinante.flows.batch import HEADER_BYTES, BatchInfo, build_batch, build_variable_length_batch
 from rocinante.flows.dtypes import FIXED_KINDS, SLOT_BYTES
 from rocinante.flows.key import unmap_key
 from rocinante.flows.record import BACKEND_V4, HAS_BACKEND, REVERSED
@@ -25,7 +25,7 @@ from rocinante.state.flow_update_rules import LiveRecords, UpdateEffect, UpdateR
 from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, BulkFlowLookup, look_up_flows
 from rocinante.tables.flows import FlowTables
 
-_BULK_RECORDS_MIN: Final = 24
+BULK_RECORDS_MIN: Final = 24
 _LOW_FLAGS_OFFSET: Final = FLAGS_OFFSET + 1
 _WIDTHS: Final = {kind: (key_bytes, SLOT_BYTES[key_bytes]) for kind, key_bytes in FIXED_KINDS.items()}
 _PACKED_TAG: Final = encode_tag(pb.UpdateFlowsResponse, "packed")
@@ -35,25 +35,27 @@ _DECISIONS_CHECKED: Final = pb.UpdateFlowsResponse(decisions_checked=True).Seria
 
 
 class EvaluatedUpdate:
-    """A FLOW_UPDATE command that has been evaluated, and whose records have yet to be written."""
+    """A FLOW_UPDATE command or a group of them that has been evaluated, and whose records have yet to be written."""
 
-    __slots__ = ("_is_bulk", "_keys", "_kind", "_rules", "_tables", "effect")
+    __slots__ = ("_count", "_is_bulk", "_keys", "_kind", "_rules", "_tables", "effect")
 
     def __init__(
         self,
         tables: FlowTables,
         rules: UpdateRules,
-        kind: BatchKind,
+        info: BatchInfo,
         keys: list[bytes],
         records: list[tuple[bytes, bytes]],
         sources: bytes,
     ) -> None:
-        """`keys` are those of the records, with IPv4-mapped addresses converted to IPv4 (`unmap_keys`)."""
+        """`info` describes each command. `keys` are those of the records, with IPv4-mapped addresses converted to IPv4
+        (`unmap_keys`)."""
         self._tables = tables
         self._rules = rules
-        self._kind = kind
+        self._kind = info.kind
+        self._count = info.count
         self._keys = keys
-        effect = self._decide_in_bulk(records, sources) if len(keys) >= _BULK_RECORDS_MIN else None
+        effect = self._decide_in_bulk(records, sources) if info.count >= BULK_RECORDS_MIN else None
         self._is_bulk = effect is not None
         self.effect = effect or rules.decide(records, sources, rules.read(keys))
 
@@ -81,28 +83,41 @@ class EvaluatedUpdate:
         keys = np.frombuffer(b"".join(self._keys), f"V{FIXED_KINDS[self._kind]}")
         return look_up_flows(self._tables.select_tables(""), keys, self._rules.now_ms, self._rules.links)
 
-    def encode_outcome(self, has_raised_timestamps: bool) -> bytes:
-        """Returns the encoded UpdateFlowsResponse. Call it after the records are written."""
+    def encode_outcomes(self, has_raised_timestamps: bool) -> list[bytes]:
+        """Returns the encoded UpdateFlowsResponse of each command. Call it after the records are written."""
         applied, renewed, _, _, live, has_expired, _ = self.effect
         may_have_copies = renewed and len(self._tables.tables) > 1
         is_live_as_written = not (has_raised_timestamps or has_expired or may_have_copies)
         if self._is_bulk and not (is_live_as_written and 0 not in applied):
-            found, origins, batch, variable = self._look_up().build_result()
-        else:
-            found, origins, batch, variable = self._pack(live if is_live_as_written else self._rules.read(self._keys))
+            return [self._encode(applied, *self._look_up().build_result())]
+        keys, count = self._keys, self._count
+        if not is_live_as_written:
+            live = self._rules.read(keys)
+        found, origins, batch, variable = self._pack(keys, live)
+        if count == len(keys):
+            return [self._encode(applied, found, origins, batch, variable)]
+        if 0 in applied or found.count(1) < len(keys):
+            parts = [slice(start, start + count) for start in range(0, len(keys), count)]
+            return [self._encode(applied[part], *self._pack(keys[part], live)) for part in parts]
+        # The outcomes differ only in their records, with which they end.
+        size = count * (len(batch) - HEADER_BYTES) // len(keys)
+        start = self._encode(applied[:count], *self._pack(keys[:count], live))[:-size]
+        return [start + batch[offset : offset + size] for offset in range(HEADER_BYTES, len(batch), size)]
+
+    def _encode(self, applied: bytes, found: bytes, origins: tuple[str, ...], batch: bytes, variable: bytes) -> bytes:
         outcome = _encode_start(applied, found, origins, len(batch), len(variable)) + batch
         if variable:
             outcome += _encode_field_start(_VARIABLE_TAG, len(variable)) + variable
         return outcome + _DECISIONS_CHECKED if self._rules.options.decisions else outcome
 
-    def _pack(self, live: LiveRecords) -> tuple[bytes, tuple[str, ...], bytes, bytes]:
+    def _pack(self, keys: list[bytes], live: LiveRecords) -> tuple[bytes, tuple[str, ...], bytes, bytes]:
         """Returns the fields of PackedFlows. Records that do not fit the command's batch kind are variable."""
         origins: dict[str, int] = {}
         found = bytearray()
         fixed: list[bytes] = []
         variable: list[tuple[bytes, bytes]] = []
         widths = _WIDTHS.get(self._kind)
-        for key in self._keys:
+        for key in keys:
             if (flow := live[key]) is None:
                 found.append(0)
                 continue

@@ -9,6 +9,8 @@ numbers and the tombstones are those of writing each command at once, because th
   a new row store, or could reach a table limit;
 - separately after each command that moves a deadline earlier, since a write appends its tombstones as one group.
 
+Consecutive small updates with the same options and different flows are also evaluated together, as a *group*.
+
 Commands that share a write have one change event, which can be split into theirs (`FlowChangeEvent.split_writes`)."""
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ from rocinante.state.command import CommandKind, encode_outcome
 from rocinante.state.flow_causal_order import order_local_batch
 from rocinante.state.flow_decisions import check_decision_count
 from rocinante.state.flow_update import decode_flow_update
-from rocinante.state.flow_update_outcomes import EvaluatedUpdate, unmap_keys
+from rocinante.state.flow_update_outcomes import BULK_RECORDS_MIN, EvaluatedUpdate, unmap_keys
 from rocinante.state.flow_update_rules import UpdateRules
 from rocinante.tables.events import FlowChangeEvent
 from rocinante.tables.explicit_deadlines import expand_sources
@@ -83,9 +85,9 @@ class _Command(NamedTuple):
 
 
 class _Write:
-    """The records of one command that have one layout."""
+    """The records of one command or group that have one layout."""
 
-    __slots__ = ("batch", "has_raised_timestamps", "is_renewal", "kind", "records", "sources")
+    __slots__ = ("batch", "counts", "has_raised_timestamps", "is_renewal", "kind", "records", "sources")
 
     def __init__(self, kind: BatchKind, records: bytearray, sources: bytearray, is_renewal: bool = False) -> None:
         self.kind = kind
@@ -94,11 +96,24 @@ class _Write:
         self.is_renewal = is_renewal
         self.batch: ParsedFlowBatch | None = None
         """Replaces `records` for a put that shares no write, so that its batch is neither unpacked nor copied."""
+        self.counts: Sequence[int] = ()
+        """The number of records of each command of a group."""
         self.has_raised_timestamps = False
+
+    def split(self) -> list[_Write]:
+        """Returns one write for each command."""
+        if not self.counts:
+            return [self]
+        self.has_raised_timestamps = True  # the parts do not report to the group, so it must read its flows again
+        width = PAIRS[self.kind].size
+        return [
+            _Write(self.kind, self.records[start * width : stop * width], self.sources[start:stop], self.is_renewal)
+            for start, stop in pairwise([0, *accumulate(self.counts)])
+        ]
 
 
 class FlowWriteRun:
-    """Call `execute` for each command, and then `flush`. Nothing else may change the tables in between."""
+    """Call `execute` once, with the kind and the body of each command."""
 
     def __init__(self, tables: FlowTables, now_ms: int, version: ClusterVersion) -> None:
         self.outcomes: list[bytes | RocinanteError] = []
@@ -111,40 +126,46 @@ class FlowWriteRun:
         """Recent commands by the size of their body. Those of a round differ only in their records."""
         self._keys: set[bytes] = set()
         """The flows that the commands since the last flush have read or written."""
-        self._updates: list[tuple[int, EvaluatedUpdate, list[_Write]]] = []
-        """The updates that await their outcome, each with its position and its writes."""
+        self._updates: list[tuple[slice, EvaluatedUpdate, list[_Write]]] = []
+        """The updates and groups that await their outcomes, each with its positions and its writes."""
         self._writes: list[_Write] = []
         self._origin = ""
         self._write_ms = 0
         self._free_count = 0
         """The number of records that can join `_writes`."""
 
-    def execute(self, kind: int, body: memoryview) -> None:
-        try:
-            command = self._decode(kind, body)
-            if command.rules is None:
-                self._execute_put(command, body)
-            else:
-                self._execute_update(command, command.rules, body)
-        except RocinanteError as error:
-            error.__cause__ = error.__context__ = None
-            self.outcomes.append(error.with_traceback(None))
+    def execute(self, commands: Sequence[tuple[int, memoryview]]) -> None:
+        group_end = 0
+        while (position := len(self.outcomes)) < len(commands):
+            kind, body = commands[position]
+            try:
+                command = self._decode(kind, body)
+                if command.rules is None:
+                    self._execute_put(command, body)
+                    continue
+                # The commands of a group that could not share a write are executed one by one.
+                bodies = _collect_group(command, commands, position) if position >= group_end else [body]
+                group_end = max(group_end, position + len(bodies))
+                self._execute_updates(command, command.rules, bodies)
+            except RocinanteError as error:
+                error.__cause__ = error.__context__ = None
+                self.outcomes.append(error.with_traceback(None))
+        self._flush()
 
     def execute_alone(self, kind: int, body: memoryview) -> bytes:
         """Executes the only command of a run. Returns its outcome, or raises its error."""
-        self.execute(kind, body)
-        self.flush()
+        self.execute([(kind, body)])
         if isinstance(outcome := self.outcomes[0], RocinanteError):
             raise outcome
         return outcome
 
-    def flush(self) -> None:
+    def _flush(self) -> None:
         """Writes the collected records, and completes the outcomes."""
         if self._writes:
             for writes in self._split_after_shortened_deadlines(self._writes):
                 self._write(writes)
-        for position, update, writes in self._updates:
-            self.outcomes[position] = update.encode_outcome(any(map(_has_raised_timestamps, writes)))
+        for positions, update, writes in self._updates:
+            self.outcomes[positions] = update.encode_outcomes(any(map(_has_raised_timestamps, writes)))
         self._keys.clear()
         self._updates = []
         self._writes = []
@@ -166,25 +187,27 @@ class FlowWriteRun:
             self._decoded[len(body)] = [command, *similar[: _PREFIXES_PER_SIZE_MAX - 1]]
         return command
 
-    def _read_records(self, command: _Command, body: memoryview) -> tuple[list[bytes], list[tuple[bytes, bytes]]]:
-        """Returns the keys and the records of a command, after writing what earlier commands wrote to its flows."""
+    def _read_records(
+        self, command: _Command, bodies: list[memoryview]
+    ) -> tuple[list[bytes], list[tuple[bytes, bytes]]]:
+        """Returns the keys and the records of commands, after writing what earlier ones wrote to their flows."""
         kind = command.info.kind
-        if command.prefix:
-            records = list(PAIRS[kind].iter_unpack(body[len(command.prefix) :]))
+        if start := len(command.prefix):
+            records = list(PAIRS[kind].iter_unpack(b"".join([body[start:] for body in bodies])))
         else:
             records = list(command.batch.pairs or iter_pairs(unpacked(command.batch.raw_batch), command.info))
         if kind is not _V4:
             records = unmap_keys(records)
         keys = list(map(_get_key, records))
         if not self._keys.isdisjoint(keys):
-            self.flush()
+            self._flush()
         return keys, records
 
     def _execute_put(self, command: _Command, body: memoryview) -> None:
         count = command.info.count
         records = bytearray(body[len(command.prefix) :] if command.prefix else b"")
         write = _Write(command.info.kind, records, bytearray(command.sources))
-        keys = set(self._read_records(command, body)[0] if command.prefix else ())
+        keys = set(self._read_records(command, [body])[0] if command.prefix else ())
         if len(keys) == count and self._reserve(command.origin, write):
             self._keys |= keys
             self._writes.append(write)
@@ -194,24 +217,34 @@ class FlowWriteRun:
         self.record_count += count
         self.outcomes.append(encode_outcome(count))
 
-    def _execute_update(self, command: _Command, rules: UpdateRules, body: memoryview) -> None:
+    def _execute_updates(self, command: _Command, rules: UpdateRules, bodies: list[memoryview]) -> None:
+        """Executes one update, or a group. Does nothing if the commands of a group cannot share a write."""
         if rules.options.decisions:
-            self.flush()
-        keys, records = self._read_records(command, body)
-        update = EvaluatedUpdate(self._tables, rules, command.info.kind, keys, records, command.sources)
+            self._flush()
+        keys, records = self._read_records(command, bodies)
+        size, is_group = command.info.count, len(bodies) > 1
+        if is_group and len(set(keys)) < len(keys):
+            return
+        update = EvaluatedUpdate(self._tables, rules, command.info, keys, records, command.sources * len(bodies))
         applied, renewed, written, is_explicit, _, _, _ = update.effect
         writes = _list_writes(renewed, is_explicit, True) if renewed else []
         if written:
             writes += _list_writes(written, is_explicit, False)
         if len(writes) == 1 and self._reserve(command.origin, writes[0]):
+            if is_group:
+                counts = [applied.count(1, start, start + size) for start in range(0, len(applied), size)]
+                writes[0].counts = list(filter(None, counts))
             self._writes += writes
             self._write_ms = max(self._write_ms, rules.now_ms)
+        elif writes and is_group:
+            return
         elif writes:
             self._write_alone(command.origin, writes, rules.now_ms)
         self._keys.update(keys)
-        self._updates.append((len(self.outcomes), update, writes))
+        first = len(self.outcomes)
+        self._updates.append((slice(first, first + len(bodies)), update, writes))
         self.record_count += applied.count(1)
-        self.outcomes.append(b"")
+        self.outcomes += [b""] * len(bodies)
 
     # --- writes
 
@@ -222,7 +255,7 @@ class FlowWriteRun:
             if write.kind not in FIXED_KINDS or not self._tables.get_store(origin, FIXED_KINDS[write.kind]):
                 return False
             if self._writes:
-                self.flush()
+                self._flush()
             free_count = min(_SHARED_RECORDS_MAX, limits.FLOW_RECORDS_MAX - self._tables.count())
             if count > free_count:
                 return False
@@ -231,7 +264,7 @@ class FlowWriteRun:
         return True
 
     def _write_alone(self, origin: str, writes: list[_Write], now_ms: int) -> None:
-        self.flush()
+        self._flush()
         for write in writes:
             write.batch = _join([write])
         self._tables.check_capacity(origin, [write.batch for write in writes if write.batch])
@@ -241,23 +274,25 @@ class FlowWriteRun:
         self._decoded.clear()  # their rules may predate a row store
 
     def _split_after_shortened_deadlines(self, writes: list[_Write]) -> Iterator[list[_Write]]:
-        stops = {len(writes)}
-        if len(writes) > 1 and self._tables.entry.change_index is not None:
+        stops: set[int] = set()
+        if (len(writes) > 1 or writes[0].counts) and self._tables.entry.change_index is not None:
             keys, values = split_payload(b"".join([write.records for write in writes]), FIXED_KINDS[writes[0].kind])
             store = self._tables.tables[self._origin].stores[keys.itemsize]
             positions, rows = find_live_rows(store, keys)
             if rows.size:
-                shortened = positions[get_slot_deadlines(values[positions]) < store.get_deadlines(rows)]
+                positions = positions[get_slot_deadlines(values[positions]) < store.get_deadlines(rows)]
+            if positions.size:
+                writes = [part for write in writes for part in write.split()]
                 ends = list(accumulate([len(write.sources) for write in writes]))
-                stops.update((np.searchsorted(ends, shortened, "right") + 1).tolist())
-        return (writes[start:stop] for start, stop in pairwise([0, *sorted(stops)]))
+                stops.update((np.searchsorted(ends, positions, "right") + 1).tolist())
+        return (writes[start:stop] for start, stop in pairwise([0, *sorted({*stops, len(writes)})]))
 
     def _write(self, writes: list[_Write]) -> None:
         batch = _join(writes)
-        starts = [0, *accumulate([len(write.records) for write in writes])]
         is_ordered = not all([write.is_renewal for write in writes])  # noqa: C419
         ordered = order_local_batch(self._tables, self._origin, batch) if is_ordered else batch
         if ordered is not batch and len(writes) > 1:
+            starts = [0, *accumulate([len(write.records) for write in writes])]
             for write, (start, stop) in zip(writes, pairwise(starts), strict=True):
                 records = bytearray(payload(ordered.raw_batch)[start:stop])
                 if records != write.records and not write.is_renewal:
@@ -267,8 +302,10 @@ class FlowWriteRun:
             batch, writes[0].has_raised_timestamps = ordered, True
         sources = b"".join([write.sources for write in writes])
         change = write_batch(self._tables, self._origin, batch, self._write_ms, sources)
-        if len(writes) > 1:
-            change = change._replace(write_starts=array("I", starts[:-1]).tobytes())
+        if len(counts := [count for write in writes for count in write.counts or (len(write.sources),)]) > 1:
+            width = PAIRS[writes[0].kind].size
+            offsets = accumulate([width * count for count in counts[:-1]], initial=0)
+            change = change._replace(write_starts=array("I", offsets).tobytes())
         self.changes.append(change)
 
 
@@ -292,6 +329,21 @@ def _decode_command(tables: FlowTables, kind: int, body: memoryview, now_ms: int
     has_prefix = batch.packed is None and batch.pairs is None and (rules or count <= _SHARED_PUT_RECORDS_MAX)
     prefix = body[: len(body) - len(encoded) + HEADER_BYTES].tobytes() if has_prefix else b""
     return _Command(kind, prefix, origin, batch.info, sources, rules, batch)
+
+
+def _collect_group(command: _Command, commands: Sequence[tuple[int, memoryview]], first: int) -> list[memoryview]:
+    """Returns the body of the update at `first`, and those of the next commands that differ only in their records."""
+    bodies = [commands[first][1]]
+    prefix, count, rules = command.prefix, command.info.count, command.rules
+    if not prefix or count >= BULK_RECORDS_MIN or rules is None or rules.options.decisions or rules.options.lifetimes:
+        return bodies
+    size, start = len(bodies[0]), len(prefix)
+    for position in range(first + 1, min(len(commands), first + _SHARED_RECORDS_MAX // count)):
+        kind, body = commands[position]
+        if kind != command.kind or len(body) != size or body[:start].tobytes() != prefix:
+            break
+        bodies.append(body)
+    return bodies
 
 
 def _list_writes(values: dict[bytes, bytes], is_explicit: dict[bytes, bool], is_renewal: bool) -> list[_Write]:

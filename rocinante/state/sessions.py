@@ -182,7 +182,8 @@ class SessionTable:
                 if entry is None or seq < entry.floor or seq < ack or (session, seq) in self._outcomes:
                     break
                 self._mark_used(session, entry, now_ms)
-                self._discard_outcomes_below(session, entry, ack)
+                if ack > entry.floor:
+                    self._discard_outcomes_below(session, entry, ack)
                 self.cache_outcome(session, seq, outcome)
             cached.append(new_tuple(CommandOutcome, (session, seq, outcome)))
         return cached

@@ -47,10 +47,10 @@ class Workload:
         self._rare = self.rng.choice([0.01, 0.01, 0.2])
         """The probability of each unusual form."""
 
-    def records(self):
+    def records(self, count=None):
         rng = self.rng
         family = rng.choice(self._families)
-        count = rng.choice([1, 1, 1, 1, 2, 5, 23, 24, 24])
+        count = count or rng.choice([1, 1, 1, 1, 2, 5, 23, 24, 24])
         numbers = rng.sample(range(190), count) if rng.random() < 0.95 else rng.choices(range(9), k=count)
         is_fixed = count > 5 or rng.random() > self._rare
         records = [
@@ -90,6 +90,17 @@ class Workload:
         seq = max(0, self._seq - rng.choice([0] * 20 + [1, 2, 9]))
         session = rng.choice([*SESSIONS * 10, 0, UNKNOWN_SESSION])
         return encode_command(kind, session, seq, max(0, seq - rng.randrange(8)), body)
+
+    def mixed_entry(self):
+        return [self.command() for _ in range(self.rng.choice([1, 4, 12]))]
+
+    def uniform_entry(self):
+        """Returns updates with the same options and number of records, as in a round of claims."""
+        rng = self.rng
+        options, count, sources = self._choose_options(), rng.choice([1, 1, 2, 5]), rng.choice([b"", b"\1"])
+        prefix = encode_deadline_sources(sources)
+        bodies = [prefix + encode_put("dc2", self._encode(self.records(count))) for _ in range(rng.choice([2, 6, 12]))]
+        return [encode_command(CommandKind.FLOW_UPDATE, 0, 0, 0, encode_flow_update(options, body)) for body in bodies]
 
     def _encode(self, records):
         rng = self.rng
@@ -144,7 +155,7 @@ def observe(applied):
     )
 
 
-def run_workload(seed, version):
+def run_workload(seed, version, build_entry=Workload.mixed_entry):
     """Returns the cluster after a random workload, and what was observable after each of its entries."""
     workload = Workload(seed, has_decisions=version >= 7)
     cluster = Cluster()
@@ -159,7 +170,7 @@ def run_workload(seed, version):
     for step in range(40):
         workload.now_ms += 10
         cluster.do(CommandKind.CLOCK, workload.now_ms.to_bytes(8))
-        applied = cluster.apply_entry(*[workload.command() for _ in range(workload.rng.choice([1, 4, 12]))])
+        applied = cluster.apply_entry(*build_entry(workload))
         observed.append((*observe(applied), state_digest(cluster.machine)))
         if is_linked and step % 2:
             origin = workload.rng.choice(["dc1", "dc3"])

@@ -69,18 +69,25 @@ def test_outcomes_events_and_digests_are_those_of_the_release(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [5, LATEST_CLUSTER_VERSION.number])
+@pytest.mark.parametrize(
+    ("version", "build_entry"),
+    [
+        (5, Workload.mixed_entry),
+        (LATEST_CLUSTER_VERSION.number, Workload.mixed_entry),
+        (LATEST_CLUSTER_VERSION.number, Workload.uniform_entry),
+    ],
+)
 @pytest.mark.parametrize("seed", range(6))
-def test_runs_match_sequential_application(seed, version, monkeypatch):
+def test_runs_match_sequential_application(seed, version, build_entry, monkeypatch):
     if seed % 3 == 2:
         monkeypatch.setattr(constants, "SESSION_RESULT_BYTES_MAX", 3000)
         monkeypatch.setattr(limits, "FLOW_RECORDS_MAX", 200 + 500 * (seed % 2))
     if seed % 3 == 1:
         monkeypatch.setattr(table_constants, "TOMBSTONES_MIN", 40)
         monkeypatch.setattr(table_constants, "TOMBSTONE_CHUNK_BYTES", 200)
-    with_runs, observed = run_workload(seed, version)
+    with_runs, observed = run_workload(seed, version, build_entry)
     monkeypatch.setattr(applier, "RUN_KINDS", frozenset())
-    sequential, expected = run_workload(seed, version)
+    sequential, expected = run_workload(seed, version, build_entry)
     for entry, expected_entry in zip(observed, expected, strict=True):
         assert entry == expected_entry
     assert with_runs.machine.flow_records_written == sequential.machine.flow_records_written
