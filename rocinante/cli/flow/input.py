@@ -16,7 +16,7 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
@@ -41,6 +41,7 @@ _VALUE_CHARS_MAX: Final = 64 * MIB
 is about 10 MB."""
 assert _VALUE_CHARS_MAX // FLOW_LIST_RECORDS_MAX > 4096
 _JSON_STRING_PATTERN: Final = re.compile(r'"(?:[^"\\]|\\.)*"')
+_BRACKET_PATTERN: Final = re.compile(r"[][{}]")
 _CSV_HEADER_PATTERN: Final = re.compile(r'[\w ."]+(?:[,;][\w ."]+){2,}')
 _RECORD_SEPARATOR: Final = "\x1e"
 """The character that starts each value in a JSON text sequence (RFC 7464)."""
@@ -128,7 +129,7 @@ def write_flows_from_file(
         try:
             with progress_bar("writing") as advance, writer:
                 for records in batch_records(read_records(source, name, option_fields, now_ms), batch_size):
-                    writer.put(records)
+                    writer.put(records if size else records[0])
                     written += len(records)
                     expiry.add(records)
                     if size:
@@ -197,9 +198,10 @@ def parse_flows(source: IO[bytes], name: str, now_ms: int) -> Iterator[tuple[str
         if line_number == 1 and _CSV_HEADER_PATTERN.fullmatch(line):
             problem = "is CSV, which cannot be imported: export the flows with `flow list -o json`"
             raise InvalidArgument(name, problem)
-        if not parser.is_open and line.startswith("{") and (value := _try_parse_json(line)) is not None:
+        is_open = parser.is_open
+        if not is_open and line.startswith("{") and (value := _try_parse_json(line)) is not None:
             yield from parser.extract_flows(value, f"{name}:{line_number}")
-        elif parser.is_open or not is_conntrack_line(line):
+        elif is_open or not is_conntrack_line(line):
             yield from parser.feed_line(line_number, line)
         elif (flow := parse_conntrack_line(line, f"{name}:{line_number}", now_ms)) is not None:
             yield f"{name}:{line_number}", flow
@@ -241,23 +243,22 @@ class _JsonStreamParser:
         """Whether a JSON value has started but is not yet complete."""
         return bool(self._list_depth or self._parts)
 
-    def feed_line(self, line_number: int, line: str) -> Iterator[tuple[str, dict[str, Any]]]:
+    def feed_line(self, line_number: int, line: str) -> Iterable[tuple[str, dict[str, Any]]]:
         if not self._parts:
             self._first_line = line_number
             if self._list_depth and line.rstrip(",") == "]":
                 self._list_depth = 0
-                return
+                return ()
             if not self._list_depth and line.startswith("[") and _bracket_balance(line) > 0:
                 self._list_depth, line = 1, line[1:].strip()
                 if not line:
-                    return
+                    return ()
         self._parts.append(line)
         self._chars += len(line)
         self._depth += _bracket_balance(line)
         if self._chars > _VALUE_CHARS_MAX:
             raise InvalidArgument(self._input_location, f"is a JSON value longer than {_VALUE_CHARS_MAX} characters")
-        if self._depth <= 0:
-            yield from self._parse_buffered_value()
+        return self._parse_buffered_value() if self._depth <= 0 else ()
 
     def finish_input(self) -> None:
         """Marks the end of the input. Raises InvalidArgument if a value is incomplete."""
@@ -313,6 +314,8 @@ def _try_parse_json(line: str) -> Any:
 
 def _bracket_balance(line: str) -> int:
     """Returns the number of opening minus closing brackets in a line, ignoring those in strings."""
+    if not _BRACKET_PATTERN.search(line):  # most lines of indented JSON
+        return 0
     without_strings = _JSON_STRING_PATTERN.sub("", line)
     return (
         without_strings.count("{")

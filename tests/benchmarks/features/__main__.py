@@ -24,6 +24,7 @@ from tests.benchmarks.features.rows import ROWS, Cost, serve_rows
 from tests.support.tools import ROOT
 
 _TITLES: Final = ("wall ms", "client CPU ms", "nodes CPU ms")
+_HANG_S: Final = 300
 _SIGNIFICANT_SHARE: Final = 0.1
 """A CPU time ranks a row only if it is at least this share of the wall time."""
 
@@ -49,11 +50,13 @@ class Side:
     def measure(self, name: str) -> Cost:
         """Raises RuntimeError if the row fails."""
         self._client.send(name)
-        while not isinstance(message := self._client.recv(), Cost):
+        while self._client.poll(_HANG_S):
+            if isinstance(message := self._client.recv(), Cost):
+                return message
             if isinstance(message, str):
                 raise RuntimeError(message)  # noqa: TRY004
             self._client.send(getattr(self._nodes, message[0])(**message[1]))
-        return message
+        raise SystemExit(f"{name} has no result after {_HANG_S} s")
 
 
 def summarize(name: str, before: Sequence[Cost], after: Sequence[Cost]) -> tuple[float, str]:

@@ -68,7 +68,7 @@ def build_flows(size: int, backend: str) -> SimpleNamespace:
         rest |= {"backend": {"address": target.address, "port": target.port}}
         flows.objects.append(flow_pb2.FlowRecord(original={"protocol": 6, **raw}, **rest))
     flows.tuples, flows.ids = [r.original for r in flows.records], [r.key.hex() for r in flows.records]
-    flows.batches, flows.text = encode_batch(flows.records), json.dumps(flows.json)
+    flows.batches, flows.text = encode_batch(flows.records), json.dumps(flows.json, indent=2)
     return flows
 
 
