@@ -334,7 +334,8 @@ def _decode_command(tables: FlowTables, kind: int, body: memoryview, now_ms: int
 def _collect_group(command: _Command, commands: Sequence[tuple[int, memoryview]], first: int) -> list[memoryview]:
     """Returns the body of the update at `first`, and those of the next commands that differ only in their records."""
     bodies = [commands[first][1]]
-    prefix, count, rules = command.prefix, command.info.count, command.rules
+    prefix, rules = command.prefix, command.rules
+    count = command.info.count
     if not prefix or count >= BULK_RECORDS_MIN or rules is None or rules.options.decisions or rules.options.lifetimes:
         return bodies
     size, start = len(bodies[0]), len(prefix)
