@@ -173,6 +173,33 @@ def test_only_a_bulk_update_takes_another_spelling_of_the_backend_for_a_move(cou
     assert {record.deadline_ms for _, _, record in apply_update(cluster, options, batch)} == {deadline_ms}
 
 
+def apply_two_updates(count, options, is_together):
+    """Moves the deadlines of stored flows earlier, with timestamps that must be raised above those of dc1."""
+    cluster = linked_cluster()
+    stored = [flow(10 * number, deadline_ms=9000, updated_ms=5) for number in range(2 * count)]
+    put(cluster, "dc2", *stored)
+    import_changes(cluster, put_changes(replace(stored[1], updated_ms=700), origin="dc1"), origin="dc1")
+    cluster.do(CommandKind.FLOW_END, encode_flow_end(900, "", [stored[1].key]))
+    records = [replace(record, deadline_ms=8000, updated_ms=6) for record in stored]
+    bodies = [encode_flow_update(options, encode_flows(*part)) for part in (records[:count], records[count:])]
+    entries = [bodies] if is_together else [[body] for body in bodies]
+    return [result for entry in entries for result in apply_together(cluster, *[(UPDATE, body) for body in entry])]
+
+
+@pytest.mark.parametrize(
+    ("count", "options"),
+    [
+        (1, {}),
+        (24, {}),
+        (1, {"decisions": [DecisionTimes(1000, 1000)]}),
+        (1, {"lifetimes": UpdateLifetimes.for_batch(encode_single_batch([flow(1)]), TIMEOUTS)}),
+    ],
+)
+def test_similar_updates_have_the_same_outcomes_in_a_group(count, options):
+    options = FlowUpdateOptions(ExistenceCondition.ABSENT | ExistenceCondition.PRESENT, **options)
+    assert apply_two_updates(count, options, True) == apply_two_updates(count, options, False)
+
+
 def run_deletions(seed):
     """Returns the outcomes, the removed flows and the remaining ones of each entry, and the number of events."""
     workload = Workload(seed)
