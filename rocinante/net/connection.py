@@ -47,7 +47,7 @@ class GrpcStreamState:
         self.held_bytes = 0
         """Received bytes for which the sender has not yet been granted new flow-control credit."""
         self.undelivered_bytes = 0
-        """The part of `held_bytes` that does not belong to a delivered message."""
+        """The part of `held_bytes` that has not been passed on with a message."""
 
 
 class GrpcConnection(Http2EventListener):
@@ -263,10 +263,12 @@ class GrpcConnection(Http2EventListener):
             self._http2.release_window(stream_id, size)
             return 0
         stream.held_bytes += size
-        if has_messages:
+        size += stream.undelivered_bytes
+        if has_messages and size >= constants.RELEASED_BYTES_MIN:
             stream.unreleased_batches += 1
+            stream.undelivered_bytes = 0
             return size
-        stream.undelivered_bytes += size
+        stream.undelivered_bytes = size
         return 0
 
     def on_closed(self, stream_id: int, code: int, text: str) -> None:

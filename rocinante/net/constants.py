@@ -34,6 +34,9 @@ STREAM_WINDOW_BYTES: Final = 4 * limits.MIB
 """HTTP/2 flow-control window of one stream: the maximum bytes that a sender may have in flight."""
 CONNECTION_WINDOW_BYTES: Final = 16 * limits.MIB
 """HTTP/2 flow-control window shared by all streams of a connection."""
+RELEASED_BYTES_MIN: Final = limits.KIB
+"""The flow-control credit of a stream's small messages is granted in steps of this size, because a grant costs as much
+as a message. `CALLS_MAX` streams thus withhold at most a quarter of the connection's window."""
 PARTIAL_MESSAGE_BYTES_MAX: Final = 64 * limits.MIB
 """Maximum bytes of partially received messages across all streams of a connection."""
 STREAM_HIGH_WATER_BYTES: Final = 64 * limits.KIB

@@ -142,16 +142,16 @@ class IncomingCall:
         ):
             await protocol.wait_writable(self.stream)
 
-    def try_write(self, message: bytes, *, is_urgent: bool = False) -> bool:
-        """Sends one message of a streaming response without waiting. An urgent message is flushed before the event loop
-        runs anything else.
+    def try_write(self, *messages: bytes, is_urgent: bool = False) -> bool:
+        """Sends messages of a streaming response without waiting. Urgent ones are flushed before the event loop runs
+        anything else.
 
         Returns False, without sending, if the stream is not writable or the call has ended."""
         protocol = self.protocol
         if not protocol.is_writable(self.stream):
             return False
         try:
-            protocol.connection.send(self.stream, message)
+            protocol.connection.send(self.stream, *messages)
         except StreamClosed:
             return False
         if is_urgent:

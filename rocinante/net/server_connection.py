@@ -81,8 +81,11 @@ class ServerConnection(GrpcConnection):
         """Returns whether a call's initial metadata has been sent, but not yet its status."""
         return (state := self._streams.get(stream)) is not None and state.headers_sent and not state.local_closed
 
-    def send(self, stream: int, message: bytes) -> None:
-        self._send_data(stream, *frame_message(message))
+    def send(self, stream: int, *messages: bytes) -> None:
+        if len(messages) == 1:
+            self._send_data(stream, *frame_message(messages[0]))
+        else:
+            self._send_data(stream, b"".join([len(message).to_bytes(PREFIX_BYTES) + message for message in messages]))
 
     def start_message(self, stream: int, size: int) -> None:
         """Starts a message of `size` bytes, whose content follows with `send_chunk`."""

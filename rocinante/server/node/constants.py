@@ -132,8 +132,9 @@ HEARTBEAT_SKIP_THRESHOLD: Final = 8
 DEFERRED_APPEND_BYTES_MAX: Final = 15 * KIB
 """Maximum backlog for which replication to a follower may be deferred. The leader sends new entries immediately only to
 enough followers for a quorum. The others receive them in one message at the next tick."""
-APPLY_INLINE_BYTES: Final = 16 * KIB
-"""The driver applies batches up to this size itself when the apply thread is idle, which saves two thread switches."""
+APPLY_INLINE_BYTES: Final = 64 * KIB
+"""The driver applies batches up to this size itself when the apply thread is idle, which saves two thread switches.
+That is a round of about 500 claims and releases."""
 APPLY_INLINE_VALUES_BYTES: Final = 128 * KIB
 """Replaces `APPLY_INLINE_BYTES` for a batch of only a few key puts, because copying values takes negligible time."""
 DRIVER_SWEEP_MS: Final = 50

@@ -52,8 +52,9 @@ class SimCall(RecordingCall):
     async def write(self, message: bytes) -> None:
         self._send(message)
 
-    def try_write(self, message: bytes, *, is_urgent: bool = False) -> bool:
-        self._send(message)
+    def try_write(self, *messages: bytes, is_urgent: bool = False) -> bool:
+        for message in messages:
+            self._send(message)
         return True
 
     def respond(self, message: bytes, metadata: Any = ()) -> None:
@@ -204,12 +205,12 @@ class SimPipeline(RecordingCall):
     async def write(self, message: bytes) -> None:
         self.try_write(message)
 
-    def try_write(self, message: bytes, *, is_urgent: bool = False) -> bool:
-        response = flow_pb2.WriteFlowsResponse.FromString(message)
-        self._check_status(response.error.code, response.error.message)
-        if response.leader_endpoint:
-            response.leader_endpoint = ENDPOINTS[0]
-        self._send(response.SerializeToString())
+    def try_write(self, *messages: bytes, is_urgent: bool = False) -> bool:
+        for response in map(flow_pb2.WriteFlowsResponse.FromString, messages):
+            self._check_status(response.error.code, response.error.message)
+            if response.leader_endpoint:
+                response.leader_endpoint = ENDPOINTS[0]
+            self._send(response.SerializeToString())
         return True
 
     def finish(self, status: GrpcStatus, text: str = "", metadata: Any = ()) -> None:

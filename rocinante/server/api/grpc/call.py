@@ -117,9 +117,9 @@ class TransportCall(Protocol):
     async def write(self, message: bytes) -> None:
         """Sends one message of a response stream. Waits while the client's flow-control window is full."""
 
-    def try_write(self, message: bytes, *, is_urgent: bool = False) -> bool:
-        """Sends one message of a response stream without waiting. Returns False and sends nothing if that is not
-        possible. An urgent message leaves before the event loop runs anything else."""
+    def try_write(self, *messages: bytes, is_urgent: bool = False) -> bool:
+        """Sends messages of a response stream without waiting. Returns False and sends nothing if that is not
+        possible. Urgent messages leave before the event loop runs anything else."""
 
     supports_chunks: bool
     """Whether the transport can send a response in chunks, with `start_message` and `write_part`."""

@@ -142,12 +142,12 @@ class _GrpcioCall(RecordingCall):
     async def write_part(self, part: bytes) -> None:
         self._chunks.append(part)
 
-    def try_write(self, message: bytes, *, is_urgent: bool = False) -> bool:  # noqa: ARG002  (grpcio cannot flush)
-        """Starts to send a message in the background, unless an earlier one is still in flight."""
-        if self._unfinished_writes or self._has_ended:
+    def try_write(self, *messages: bytes, is_urgent: bool = False) -> bool:  # noqa: ARG002  (grpcio cannot flush)
+        """Starts to send a single message in the background, unless an earlier one is still in flight."""
+        if self._unfinished_writes or self._has_ended or len(messages) > 1:
             return False
         self._unfinished_writes += 1
-        self._background_write = asyncio.create_task(self._send(message))
+        self._background_write = asyncio.create_task(self._send(messages[0]))
         return True
 
     async def write(self, message: bytes) -> None:

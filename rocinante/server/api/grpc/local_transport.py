@@ -54,7 +54,7 @@ class RecordingCall:
     async def write(self, message: bytes) -> None:
         raise NotImplementedError
 
-    def try_write(self, message: bytes, *, is_urgent: bool = False) -> bool:  # noqa: ARG002  (every write waits)
+    def try_write(self, *messages: bytes, is_urgent: bool = False) -> bool:  # noqa: ARG002  (every write waits)
         return False
 
     async def write_part(self, part: bytes) -> None:

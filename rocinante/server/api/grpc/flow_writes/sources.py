@@ -165,11 +165,11 @@ class WriteStream(WriteSource):
         )
 
     def flush(self) -> None:
-        for message in self.responses:
-            if self._unsent or not self.call.try_write(message):
-                self._unsent.append(message)
+        if responses := self.responses:
+            if self._unsent or not self.call.try_write(*responses):
+                self._unsent += responses
                 self._wake.set()
-        self.responses.clear()
+            responses.clear()
 
     def resume(self) -> None:
         self.flush()
