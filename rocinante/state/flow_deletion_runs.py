@@ -7,7 +7,7 @@ order of free rows, tombstones and events can differ, which is why runs depend o
 from __future__ import annotations
 
 from functools import lru_cache
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -60,13 +60,15 @@ def evaluate_deletions(tables: FlowTables, commands: list[LogCommand], first: in
     if len(key_lists) < 2:
         return None
     keys = np.frombuffer(b"".join(key_lists), _KEY_LIST_DTYPES[key_bytes])["key"]
-    is_deleted = np.zeros(len(keys), np.int64)
+    is_deleted = bytearray(len(keys))
     for table in tables.select_tables(origin):
         positions, rows = find_live_rows(table.stores.get(key_bytes), keys)
-        first_positions = dict(zip(rows[::-1].tolist(), positions[::-1].tolist(), strict=True))
-        is_deleted[list(first_positions.values())] = 1  # a repeated key counts at its first position
-    starts = [0, *accumulate([len(key_list) // (1 + key_bytes) for key_list in key_lists[:-1]])]
-    return FlowDeletionRun(list(map(_encode_count, np.add.reduceat(is_deleted, starts).tolist())), prefix, key_lists)
+        # A repeated key counts at its first position.
+        for position in dict(zip(reversed(rows.tolist()), reversed(positions.tolist()), strict=True)).values():
+            is_deleted[position] = 1
+    parts = pairwise(accumulate([len(key_list) // (1 + key_bytes) for key_list in key_lists], initial=0))
+    outcomes = [_encode_count(is_deleted.count(1, start, stop)) for start, stop in parts]
+    return FlowDeletionRun(outcomes, prefix, key_lists)
 
 
 def _collect_key_lists(commands: list[LogCommand], first: int, prefix: bytes, key_bytes: int) -> list[bytes]:
@@ -75,10 +77,11 @@ def _collect_key_lists(commands: list[LogCommand], first: int, prefix: bytes, ke
     length = bytes((key_bytes,))
     key_lists = []
     room = _RUN_KEYS_MAX
+    first_kind = commands[first][0]
     for position in range(first, len(commands)):
         kind, _, _, _, view = commands[position]
         count, excess = divmod(len(view) - start, stride)
-        if kind != commands[first][0] or excess or not 0 < count <= room:
+        if kind != first_kind or excess or not 0 < count <= room:
             break
         body = view.tobytes()
         if not body.startswith(prefix + count.to_bytes(_COUNT_BYTES)) or body[start::stride] != length * count:

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
+from itertools import accumulate, pairwise
 from typing import Final
 
 import numpy as np
 
-from rocinante.flows.batch import HEADER_BYTES, BatchInfo, build_batch, build_variable_length_batch
+from rocinante.flows.batch import HEADER_BYTES, BatchKind, build_batch, build_variable_length_batch
 from rocinante.flows.dtypes import FIXED_KINDS, SLOT_BYTES
 from rocinante.flows.key import unmap_key
 from rocinante.flows.record import BACKEND_V4, HAS_BACKEND, REVERSED
@@ -37,25 +38,26 @@ _DECISIONS_CHECKED: Final = pb.UpdateFlowsResponse(decisions_checked=True).Seria
 class EvaluatedUpdate:
     """A FLOW_UPDATE command or a group of them that has been evaluated, and whose records have yet to be written."""
 
-    __slots__ = ("_count", "_is_bulk", "_keys", "_kind", "_rules", "_tables", "effect")
+    __slots__ = ("_counts", "_is_bulk", "_keys", "_kind", "_rules", "_tables", "effect")
 
     def __init__(
         self,
         tables: FlowTables,
         rules: UpdateRules,
-        info: BatchInfo,
+        kind: BatchKind,
+        counts: list[int],
         keys: list[bytes],
         records: list[tuple[bytes, bytes]],
         sources: bytes,
     ) -> None:
-        """`info` describes each command. `keys` are those of the records, with IPv4-mapped addresses converted to IPv4
-        (`unmap_keys`)."""
+        """`counts` has the number of records of each command. `keys` are those of the records, with IPv4-mapped
+        addresses converted to IPv4 (`unmap_keys`)."""
         self._tables = tables
         self._rules = rules
-        self._kind = info.kind
-        self._count = info.count
+        self._kind = kind
+        self._counts = counts
         self._keys = keys
-        effect = self._decide_in_bulk(records, sources) if info.count >= BULK_RECORDS_MIN else None
+        effect = self._decide_in_bulk(records, sources) if counts[0] >= BULK_RECORDS_MIN else None
         self._is_bulk = effect is not None
         self.effect = effect or rules.decide(records, sources, rules.read(keys))
 
@@ -90,19 +92,23 @@ class EvaluatedUpdate:
         is_live_as_written = not (has_raised_timestamps or has_expired or may_have_copies)
         if self._is_bulk and not (is_live_as_written and 0 not in applied):
             return [self._encode(applied, *self._look_up().build_result())]
-        keys, count = self._keys, self._count
+        keys, counts = self._keys, self._counts
         if not is_live_as_written:
             live = self._rules.read(keys)
         found, origins, batch, variable = self._pack(keys, live)
-        if count == len(keys):
+        if len(counts) == 1:
             return [self._encode(applied, found, origins, batch, variable)]
+        parts = pairwise(accumulate(counts, initial=0))
         if 0 in applied or found.count(1) < len(keys):
-            parts = [slice(start, start + count) for start in range(0, len(keys), count)]
-            return [self._encode(applied[part], *self._pack(keys[part], live)) for part in parts]
-        # The outcomes differ only in their records, with which they end.
-        size = count * (len(batch) - HEADER_BYTES) // len(keys)
-        start = self._encode(applied[:count], *self._pack(keys[:count], live))[:-size]
-        return [start + batch[offset : offset + size] for offset in range(HEADER_BYTES, len(batch), size)]
+            return [self._encode(applied[start:stop], *self._pack(keys[start:stop], live)) for start, stop in parts]
+        # Outcomes of the same size differ only in their records, with which they end.
+        records = batch[HEADER_BYTES:]
+        width = len(records) // len(keys)
+        heads = {}
+        for count in set(counts):
+            own = build_batch(self._kind, count, [records[: count * width]])
+            heads[count] = self._encode(applied[:count], found[:count], origins, own, b"")[: -count * width]
+        return [heads[stop - start] + records[start * width : stop * width] for start, stop in parts]
 
     def _encode(self, applied: bytes, found: bytes, origins: tuple[str, ...], batch: bytes, variable: bytes) -> bytes:
         outcome = _encode_start(applied, found, origins, len(batch), len(variable)) + batch

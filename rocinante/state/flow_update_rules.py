@@ -23,6 +23,11 @@ from rocinante.tables.flow_rows import StoredFlow
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.reassignments import have_same_backend
 
+# Plain numbers, because the rules are built for each log entry, and an operation on a flag takes a microsecond.
+_ABSENT: Final = int(ExistenceCondition.ABSENT)
+_PRESENT: Final = int(ExistenceCondition.PRESENT)
+_UNASSIGNED: Final = int(ExistenceCondition.UNASSIGNED)
+_DEADLINE: Final = int(FieldMask.DEADLINE_MS)
 LiveRecords = dict[bytes, StoredFlow | None]
 _NO_DEADLINE: Final = bytes(8)
 # A value starts with its deadline and its update time. Both are big-endian, so their bytes compare like the numbers.
@@ -55,13 +60,13 @@ class UpdateRules:
         self.links = links = copy(tables.links) if tables.links.imports else tables.links
         if links.imports:
             links.hold_ms, links.started_ms = options.hold_ms, options.node_start_ms
-        existence, fields = options.existence.value, options.fields.value
-        self.if_absent = bool(existence & ExistenceCondition.ABSENT.value)
-        self._if_present = bool(existence & ExistenceCondition.PRESENT.value)
-        self._if_unassigned = bool(existence & ExistenceCondition.UNASSIGNED.value)
+        existence, fields = int(options.existence), int(options.fields)
+        self.if_absent = bool(existence & _ABSENT)
+        self._if_present = bool(existence & _PRESENT)
+        self._if_unassigned = bool(existence & _UNASSIGNED)
         self.can_replace = self._if_present or self._if_unassigned or options.if_backend is not None
-        self.is_renewal = links.neutral_renewals and fields == FieldMask.DEADLINE_MS.value
-        self._writes_deadline = not fields or bool(fields & FieldMask.DEADLINE_MS.value)
+        self.is_renewal = links.neutral_renewals and fields == _DEADLINE
+        self._writes_deadline = not fields or bool(fields & _DEADLINE)
         self._converts_held_deadlines = (
             links.neutral_renewals and bool(links.imports) and not (options.deadline_ms or self.is_renewal)
         )

@@ -16,8 +16,8 @@ Commands that share a write have one change event, which can be split into their
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator, Sequence
-from itertools import accumulate, pairwise
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, islice, pairwise
 from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple
 
@@ -82,6 +82,8 @@ class _Command(NamedTuple):
     rules: UpdateRules | None
     """None for a put."""
     batch: ParsedFlowBatch
+    can_group: bool
+    """Whether it is a small update whose options and deadline source would apply to any number of records."""
 
 
 class _Write:
@@ -144,9 +146,13 @@ class FlowWriteRun:
                     self._execute_put(command, body)
                     continue
                 # The commands of a group that could not share a write are executed one by one.
-                bodies = _collect_group(command, commands, position) if position >= group_end else [body]
-                group_end = max(group_end, position + len(bodies))
-                self._execute_updates(command, command.rules, bodies)
+                bodies, counts = [body], [command.info.count]
+                if command.can_group and position >= group_end:
+                    _extend_group(
+                        command, map(commands.__getitem__, range(position + 1, len(commands))), bodies, counts
+                    )
+                    group_end = position + len(bodies)
+                self._execute_updates(command, command.rules, bodies, counts)
             except RocinanteError as error:
                 error.__cause__ = error.__context__ = None
                 self.outcomes.append(error.with_traceback(None))
@@ -217,22 +223,26 @@ class FlowWriteRun:
         self.record_count += count
         self.outcomes.append(encode_outcome(count))
 
-    def _execute_updates(self, command: _Command, rules: UpdateRules, bodies: list[memoryview]) -> None:
+    def _execute_updates(
+        self, command: _Command, rules: UpdateRules, bodies: list[memoryview], counts: list[int]
+    ) -> None:
         """Executes one update, or a group. Does nothing if the commands of a group cannot share a write."""
         if rules.options.decisions:
             self._flush()
         keys, records = self._read_records(command, bodies)
-        size, is_group = command.info.count, len(bodies) > 1
+        is_group = len(bodies) > 1
         if is_group and len(set(keys)) < len(keys):
             return
-        update = EvaluatedUpdate(self._tables, rules, command.info, keys, records, command.sources * len(bodies))
+        sources = command.sources[:1] * len(keys) if is_group else command.sources
+        update = EvaluatedUpdate(self._tables, rules, command.info.kind, counts, keys, records, sources)
         applied, renewed, written, is_explicit, _, _, _ = update.effect
         writes = _list_writes(renewed, is_explicit, True) if renewed else []
         if written:
             writes += _list_writes(written, is_explicit, False)
         if len(writes) == 1 and self._reserve(command.origin, writes[0]):
             if is_group:
-                counts = [applied.count(1, start, start + size) for start in range(0, len(applied), size)]
+                if 0 in applied:
+                    counts = [applied.count(1, *part) for part in pairwise(accumulate(counts, initial=0))]
                 writes[0].counts = list(filter(None, counts))
             self._writes += writes
             self._write_ms = max(self._write_ms, rules.now_ms)
@@ -325,26 +335,30 @@ def _decode_command(tables: FlowTables, kind: int, body: memoryview, now_ms: int
         if options.decisions:
             check_decision_count(len(options.decisions), count)
         rules = UpdateRules(tables, origin, options, now_ms)
-    sources = expand_sources(decode_deadline_sources(put_body, count), count)
+    sources = decode_deadline_sources(put_body, count)
     has_prefix = batch.packed is None and batch.pairs is None and (rules or count <= _SHARED_PUT_RECORDS_MAX)
     prefix = body[: len(body) - len(encoded) + HEADER_BYTES].tobytes() if has_prefix else b""
-    return _Command(kind, prefix, origin, batch.info, sources, rules, batch)
+    has_common_options = options is not None and not (options.decisions or options.lifetimes) and len(sources) <= 1
+    can_group = has_common_options and bool(prefix) and count < BULK_RECORDS_MIN
+    return _Command(kind, prefix, origin, batch.info, expand_sources(sources, count), rules, batch, can_group)
 
 
-def _collect_group(command: _Command, commands: Sequence[tuple[int, memoryview]], first: int) -> list[memoryview]:
-    """Returns the body of the update at `first`, and those of the next commands that differ only in their records."""
-    bodies = [commands[first][1]]
-    prefix, rules = command.prefix, command.rules
-    count = command.info.count
-    if not prefix or count >= BULK_RECORDS_MIN or rules is None or rules.options.decisions or rules.options.lifetimes:
-        return bodies
-    size, start = len(bodies[0]), len(prefix)
-    for position in range(first + 1, min(len(commands), first + _SHARED_RECORDS_MAX // count)):
-        kind, body = commands[position]
-        if kind != command.kind or len(body) != size or body[:start].tobytes() != prefix:
+def _extend_group(
+    first: _Command, following: Iterable[tuple[int, memoryview]], bodies: list[memoryview], counts: list[int]
+) -> None:
+    """Appends the body and the record count of each command that differs from the first only in its records."""
+    start, width = len(first.prefix), PAIRS[first.info.kind].size
+    prefixes = {len(bodies[0]): first.prefix}
+    for kind, body in islice(following, _SHARED_RECORDS_MAX // BULK_RECORDS_MIN):
+        count, excess = divmod(len(body) - start, width)
+        if kind != first.kind or excess or not 0 < count < BULK_RECORDS_MIN:
+            break
+        if (prefix := prefixes.get(len(body))) is None:
+            prefix = prefixes[len(body)] = first.prefix[:-HEADER_BYTES] + build_batch(first.info.kind, count, ())
+        if body[:start].tobytes() != prefix:
             break
         bodies.append(body)
-    return bodies
+        counts.append(count)
 
 
 def _list_writes(values: dict[bytes, bytes], is_explicit: dict[bytes, bool], is_renewal: bool) -> list[_Write]:
@@ -365,4 +379,6 @@ def _join(writes: Sequence[_Write]) -> ParsedFlowBatch:
     if writes[0].batch is not None:
         return writes[0].batch
     count = sum([len(write.sources) for write in writes])
-    return parse_batch(build_batch(writes[0].kind, count, [b"".join([write.records for write in writes])]))
+    kind = writes[0].kind
+    batch = build_batch(kind, count, [write.records for write in writes])
+    return parse_batch(batch) if kind is _VARIABLE else ParsedFlowBatch(batch, BatchInfo(kind, count), None, None)

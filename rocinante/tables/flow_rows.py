@@ -204,7 +204,7 @@ def find_live_rows(store: RowStore | None, keys: RawArray) -> tuple[I64, I64]:
     if store is None:
         return np.zeros(0, np.int64), np.zeros(0, np.int64)
     rows = store.find(keys)
-    positions = np.flatnonzero(rows >= 0)
+    positions = (rows >= 0).nonzero()[0]
     if store.superseded_count:
         positions = positions[store.states[rows[positions]] != SUPERSEDED]
     return positions, rows[positions]

@@ -95,11 +95,11 @@ class Workload:
         return [self.command() for _ in range(self.rng.choice([1, 4, 12]))]
 
     def uniform_entry(self):
-        """Returns updates with the same options and number of records, as in a round of claims."""
+        """Returns updates with the same options, as in a round of claims."""
         rng = self.rng
-        options, count, sources = self._choose_options(), rng.choice([1, 1, 2, 5]), rng.choice([b"", b"\1"])
-        prefix = encode_deadline_sources(sources)
-        bodies = [prefix + encode_put("dc2", self._encode(self.records(count))) for _ in range(rng.choice([2, 6, 12]))]
+        options, prefix = self._choose_options(), encode_deadline_sources(rng.choice([b"", b"", b"\1", b"\1", b"\1\0"]))
+        counts = rng.choices([1, 2, 5, 24], [12, 6, 2, 1], k=rng.choice([2, 6, 12]))
+        bodies = [prefix + encode_put("dc2", self._encode(self.records(count))) for count in counts]
         return [encode_command(CommandKind.FLOW_UPDATE, 0, 0, 0, encode_flow_update(options, body)) for body in bodies]
 
     def _encode(self, records):
