@@ -25,8 +25,11 @@ MODULES: Final[tuple[str, ...]] = runpy.run_path(str(ROOT / "rocinante" / "compi
 SUFFIX: Final = ".abi3.so"
 STAMPS: Final = ROOT / ".deps" / "compiled"
 """Holds a hash of the inputs of each compiled module in the source tree."""
-DIRECTIVES: Final = "boundscheck=True,wraparound=False,infer_types=True,show_performance_hints=False"
-"""An index that is out of range or negative raises IndexError."""
+DIRECTIVES: Final = (
+    "boundscheck=True,wraparound=False,initializedcheck=False,infer_types=True,show_performance_hints=False"
+)
+"""An index that is out of range or negative raises IndexError. So does any index of an attribute that has no view yet,
+because its length is 0."""
 
 
 def locate(module: str, suffix: str = ".py") -> Path:

@@ -313,6 +313,8 @@ class HashIndex:
             raise IndexError("the table is full")
         allocated: cython.longlong = 0
         for i in range(len(rows)):
+            if not i & (BLOCK_KEYS - 1):
+                self._prefetch_missing(words, rows, i)
             if rows[i] >= 0:
                 continue
             row: cython.longlong = first + allocated - free_count
@@ -327,6 +329,19 @@ class HashIndex:
                 self._out_cells[cell + BUCKET_SLOTS] = row
             else:
                 self._insert(tag, row)
+
+    @cython.cfunc
+    def _prefetch_missing(self, words: Words, rows: Rows, first: cython.longlong) -> cython.void:
+        """Loads the buckets of a block's missing keys, like `_find_all`. Their rows stay negative. In a large batch,
+        the buckets have left the CPU's caches since the lookup."""
+        stop = min(first + BLOCK_KEYS, len(rows))
+        for i in range(first, stop):
+            if rows[i] < 0:
+                rows[i] = -1 - self._locate(self._hash(words, i))
+        loaded: cython.uint = 0
+        for i in range(first, stop):
+            loaded |= self._cells[max(-1 - rows[i], 0)]
+        self._loaded = loaded
 
     @cython.cfunc
     def _insert(self, tag: cython.longlong, row: cython.longlong) -> cython.void:
