@@ -225,7 +225,7 @@ class GrpcConnection(Http2EventListener):
                 self._fail_call(stream_id, stream, fault)
                 return
         stream.remote_closed = ended
-        held_bytes = self._account_received_bytes(stream_id, stream, size, has_messages=bool(messages))
+        held_bytes = self._account_received_bytes(stream_id, stream, size, messages)
         if messages:
             last_message = messages.pop()
             for message in messages:
@@ -254,17 +254,18 @@ class GrpcConnection(Http2EventListener):
             stream.reader = None  # re-enables the fast path for unfragmented messages
         return messages
 
-    def _account_received_bytes(self, stream_id: int, stream: GrpcStreamState, size: int, *, has_messages: bool) -> int:
+    def _account_received_bytes(self, stream_id: int, stream: GrpcStreamState, size: int, messages: list[bytes]) -> int:
         """Accounts for received data in HTTP/2 flow control. Returns the number of bytes whose credit is withheld until
         the new messages have been processed."""
-        if stream.remote_closed or not (has_messages or stream.unreleased_batches):
+        if stream.remote_closed or not (messages or stream.unreleased_batches):
             # Backpressure is pointless after the last message. Also, a message may be larger than the window, so it
             # must be received in full if no earlier message is pending.
             self._http2.release_window(stream_id, size)
             return 0
         stream.held_bytes += size
         size += stream.undelivered_bytes
-        if has_messages and size >= constants.RELEASED_BYTES_MIN:
+        # The first message may be large although its last fragment is small.
+        if messages and (size >= constants.RELEASED_BYTES_MIN or len(messages[0]) >= constants.RELEASED_BYTES_MIN):
             stream.unreleased_batches += 1
             stream.undelivered_bytes = 0
             return size

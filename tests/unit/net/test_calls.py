@@ -79,7 +79,7 @@ def test_unary_call_round_trip() -> None:
     assert server_events == []
     assert isinstance(client_events[0], ResponseStarted)
     assert client_events[1:] == [
-        MessageReceived(stream, b"answer", 5 + 6, False),
+        MessageReceived(stream, b"answer", 0, False),
         CallEnded(stream, GrpcStatus.OK, "", (("rocinante-leader", "x:1"),)),
     ]
     assert pair.client.open_call_count == pair.server_options.open_call_count == 0
@@ -97,7 +97,7 @@ def test_bidirectional_stream_directions_close_independently() -> None:
     pair.client.half_close(stream)
     assert pair.pump()[1] == [ClientHalfClosed(stream)]
     pair.server_options.send(stream, b"2")
-    assert pair.pump()[0] == [MessageReceived(stream, b"2", 6, False)]
+    assert pair.pump()[0] == [MessageReceived(stream, b"2", 0, False)]
     pair.server_options.finish(stream, GrpcStatus.OK)
     assert pair.pump()[0] == [CallEnded(stream, GrpcStatus.OK, "", ())]
     assert pair.client.open_call_count == pair.server_options.open_call_count == 0
@@ -174,6 +174,25 @@ def test_stalled_server_applies_backpressure() -> None:
             received.remove(event)
         received += [event for event in pair.pump()[1] if isinstance(event, MessageReceived)]
     assert pair.client.stream_unsent_bytes(stream) == 0
+
+
+def test_credit_of_small_messages_is_passed_on_in_steps() -> None:
+    pair = ConnectionPair()
+    stream = pair.client.start_call(PATH)
+    for _ in range(7):
+        pair.client.send(stream, bytes(395))
+        pair.server_options.receive(pair.client.data_to_send(), 0)
+    events = [event for event in pair.server_options.pop_events() if isinstance(event, MessageReceived)]
+    assert [event.held_bytes for event in events] == [0, 0, 1200, 0, 0, 1200, 0]
+
+
+def test_messages_that_are_sent_together_arrive_separately() -> None:
+    pair = ConnectionPair()
+    stream = pair.client.start_call(PATH)
+    pair.pump()
+    pair.server_options.send(stream, b"first", b"", b"third")
+    events = [event for event in pair.pump()[0] if isinstance(event, MessageReceived)]
+    assert [event.message for event in events] == [b"first", b"", b"third"]
 
 
 def test_message_larger_than_window_is_delivered() -> None:
