@@ -113,14 +113,29 @@ def encode_messages(flows: Sequence[tuple[str, bytes, bytes]]) -> list[bytes]:
     converter.out = out = memoryview(bytearray(2 * max(map(len, parts), default=0) + MESSAGE_BYTES_MAX))
     messages = []
     for i in range(len(flows)):
-        converter.used = LENGTH_BYTES_MAX
-        converter.convert_record(len(parts[3 * i]), len(parts[3 * i + 1]), len(parts[3 * i + 2]))
-        end = converter.used
-        size = end - LENGTH_BYTES_MAX
-        converter.used = start = LENGTH_BYTES_MAX - 1 - (size >= 1 << 7) - (size >= 1 << 14)
-        converter.put_varint(size)
-        messages.append(out[start:end].tobytes())
+        key_bytes: cython.int = len(parts[3 * i])
+        value_bytes: cython.int = len(parts[3 * i + 1])
+        name: Span = Span(start=converter.position + key_bytes + value_bytes, size=len(parts[3 * i + 2]))
+        converter.used = 0
+        converter.put_message(key_bytes, value_bytes, name)
+        converter.position += name.size
+        messages.append(out[: converter.used].tobytes())
     return messages
+
+
+def encode_repeated_field(
+    tag: cython.uchar, origin: str, records: bytes, key_bytes: cython.int, value_bytes: cython.int
+) -> bytes:
+    """Returns the same messages as a repeated field, for valid records of one width. It creates no object for each."""
+    name = origin.encode()
+    converter: _Converter = _Converter(name + records)
+    span: Span = converter.take(len(name))
+    count: cython.longlong = len(records) // (key_bytes + value_bytes)
+    converter.out = out = memoryview(bytearray(count * (MESSAGE_BYTES_MAX + len(name))))
+    for _ in range(count):
+        converter.put_integer(tag, 1)
+        converter.put_message(key_bytes, value_bytes, span)
+    return out[: converter.used].tobytes()
 
 
 def _serialize(request: Message) -> bytes:
@@ -279,8 +294,21 @@ class _Converter:
     # --- from records to messages
 
     @cython.cfunc
-    def convert_record(self, key_bytes: cython.int, value_bytes: cython.int, origin_bytes: cython.int) -> cython.void:
-        """Converts a key, its value and its origin to a FlowRecord."""
+    def put_message(self, key_bytes: cython.int, value_bytes: cython.int, origin: Span) -> cython.void:
+        """Converts a record, and puts the length in front of its message."""
+        start = self.used
+        self.used = content = start + LENGTH_BYTES_MAX
+        self.convert_record(key_bytes, value_bytes, origin)
+        size = self.used - content
+        self.used = start
+        start = self.put_varint(size)
+        for i in range(size):
+            self.out[start + i] = self.out[content + i]
+        self.used = start + size
+
+    @cython.cfunc
+    def convert_record(self, key_bytes: cython.int, value_bytes: cython.int, origin: Span) -> cython.void:
+        """Converts a key and its value to a FlowRecord."""
         zone = self.take_integer(2)
         protocol = self.take_integer(2) & 0xFF
         original = self.take_endpoints(zone, protocol, key_bytes // 2 - 4, False)
@@ -315,7 +343,7 @@ class _Converter:
         self.put_number_field(12, reply_packets)
         self.put_number_field(13, reply_size)
         self.put_bytes_field(14, application_data)
-        self.put_bytes_field(15, self.take(origin_bytes))
+        self.put_bytes_field(15, origin)
         self.put_id_field(16, original)
 
     @cython.cfunc

@@ -10,11 +10,12 @@ from hypothesis import strategies as st
 
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend, FlowError, FlowRecord, FlowTuple, decode_batch, iter_pairs, validate_batch
-from rocinante.flows.batch import build_fixed_width_batch, encode_single_batch, split_batch
+from rocinante.flows.batch import build_fixed_width_batch, encode_single_batch, payload, split_batch
+from rocinante.flows.dtypes import FIXED_KINDS, SLOT_BYTES
 from rocinante.flows.ipv4_mapped import to_mapped_keys, widen_values
 from rocinante.flows.key import IPV4_MAPPED_PREFIX
 from rocinante.formats.flow_messages import encode_objects, record_to_message
-from rocinante.formats.flow_objects import encode_keys, encode_messages
+from rocinante.formats.flow_objects import encode_keys, encode_messages, encode_repeated_field
 from rocinante.pb.v1 import flow_pb2 as pb
 from tests.unit.flows.strategies import flow_records
 
@@ -24,9 +25,12 @@ PLAIN = FlowRecord(FLOW, backend=Backend(bytes(4), 80), reply=FLOW, mark=1 << 31
 
 
 def decode_objects(batch):
-    pairs = iter_pairs(batch, validate_batch(batch, records_max=999, bytes_max=len(batch)))
-    messages = encode_messages([("dc1", key, value) for key, value in pairs])
-    return list(pb.ListFlowsResponse.FromString(b"".join(b"\x0a" + message for message in messages)).flows)
+    info = validate_batch(batch, records_max=999, bytes_max=len(batch))
+    messages = encode_messages([("dc1", key, value) for key, value in iter_pairs(batch, info)])
+    fields = b"".join(b"\x0a" + message for message in messages)
+    if key_bytes := FIXED_KINDS.get(info.kind):
+        assert encode_repeated_field(0x0A, "dc1", bytes(payload(batch)), key_bytes, SLOT_BYTES[key_bytes]) == fields
+    return list(pb.ListFlowsResponse.FromString(fields).flows)
 
 
 @settings(max_examples=40)

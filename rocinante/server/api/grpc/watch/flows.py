@@ -14,7 +14,8 @@ from typing import Final
 
 from rocinante import limits
 from rocinante.flows import FlowFilter, columnar, iter_pairs
-from rocinante.flows.batch import BatchInfo, BatchKind, Buffer, build_variable_length_batch, peek_header
+from rocinante.flows.batch import HEADER_BYTES, BatchInfo, BatchKind, Buffer, build_variable_length_batch, peek_header
+from rocinante.flows.dtypes import FIXED_KINDS, SLOT_BYTES
 from rocinante.flows.matching import filter_batch, filter_keys, may_contain_status_records
 from rocinante.flows.value import NARROW_BYTES, widen_value
 from rocinante.formats import flow_messages, flow_objects, protobuf_wire
@@ -174,9 +175,16 @@ class FlowView:
                 yield EncodedFlowEvent.from_batch(index, origin, bytes(part), early=early)
             return
         header = pb.FlowEvent(index=index, origin=origin, early=early).SerializeToString()
-        pairs = iter_pairs(batch, _describe_batch(batch))
-        messages = flow_objects.encode_messages([(origin, key, value) for key, value in pairs])
-        step = constants.FLOW_WATCH_RECORDS_MAX
+        info, step = _describe_batch(batch), constants.FLOW_WATCH_RECORDS_MAX
+        if key_bytes := FIXED_KINDS.get(info.kind):
+            step *= key_bytes + SLOT_BYTES[key_bytes]
+            for start in range(HEADER_BYTES, len(batch), step):
+                fields = flow_objects.encode_repeated_field(
+                    _FLOWS_TAG[0], origin, batch[start : start + step], key_bytes, SLOT_BYTES[key_bytes]
+                )
+                yield EncodedFlowEvent(header, fields)
+            return
+        messages = flow_objects.encode_messages([(origin, key, value) for key, value in iter_pairs(batch, info)])
         for start in range(0, len(messages), step):
             yield EncodedFlowEvent(header, _FLOWS_TAG, _FLOWS_TAG.join(messages[start : start + step]))
 
