@@ -174,7 +174,7 @@ def frame_key_value(key: bytes, value: bytes) -> bytes:
     return FRAME_HEADER.pack(len(key), len(value)) + key + value
 
 
-def build_batch(kind: int, count: int, records: Iterable[Buffer]) -> bytes:
+def build_batch(kind: int, count: int, records: Iterable[Buffer | bytearray]) -> bytes:
     """Builds a batch from `count` encoded records, which may be split into chunks at any boundary."""
     return b"".join((HEADER.pack(MAGIC, VERSION, kind, 0, count), *records))
 
