@@ -99,7 +99,7 @@ class ProxyHost(DirectoryHost):
             command += ["run", f"--config={self.root}/etc/caddy/Caddyfile"]
         elif unit == "envoy":
             command += ["-c", f"{self.root}/etc/envoy/envoy.yaml"]
-            command += ["--config-yaml", self.read("/etc/envoy/rocinante.yaml")]
+            command += ["--config-yaml", (self.root / "etc/envoy/rocinante.yaml").read_text()]
         process = subprocess.Popen(command, env=os.environ | {"NOTIFY_SOCKET": ""})
         self._processes[unit] = process
         wait_until(lambda: process.poll() is not None or accepts_connections(address), poll_s=0.05)

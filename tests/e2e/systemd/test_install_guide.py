@@ -57,7 +57,7 @@ def test_manual_installs_a_secure_cluster_an_agent_and_a_second_datacenter(packa
         assert "this port speaks TLS" in proxy.sh("rocinante snapshot save /var/tmp/copy 2>&1 || true")
 
         (issue,) = read_blocks("access.md", "Give a caller a token")
-        token = re.search(r"token for proxy .*: (\S+)", first.sh(f"exec 2>&1\n{issue}"))[1]
+        (token,) = re.findall(r"token for proxy .*: (\S+)", first.sh(f"exec 2>&1\n{issue}"))
         for number, host in enumerate(nodes, 1):
             if host is not first:
                 first.sh(f"scp /etc/rocinante/access.yaml {host.machine.address}:/etc/rocinante/")
