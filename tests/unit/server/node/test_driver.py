@@ -167,8 +167,8 @@ def test_apply_yields_cpu_unless_client_waits(client_waits: bool, monkeypatch: p
         (CommandKind.KV_PUT, 1000, 100, False),
         (CommandKind.KV_PUT, 100, 2048, False),
         (CommandKind.KV_PUT, 500, 1, True),
-        (CommandKind.FLOW_PUT, 1, 20_000, False),
-        (CommandKind.FLOW_PUT, 1, 10_000, True),
+        (CommandKind.FLOW_PUT, 1, 70_000, False),
+        (CommandKind.FLOW_PUT, 1, 60_000, True),
     ],
     ids=["few puts with values", "many", "large puts", "many tiny puts", "large flow batch", "small flow batch"],
 )
@@ -188,7 +188,7 @@ def test_driver_applies_small_entries_inline(
 
 @pytest.mark.parametrize(("range_end", "is_inline"), [(b"", True), (b"\0", False)], ids=["single keys", "key range"])
 def test_driver_applies_single_key_transactions_inline(range_end: bytes, is_inline: bool) -> None:
-    put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"key", value=bytes(1500)))
+    put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=b"key", value=bytes(6000)))
     delete = rpc_pb2.RequestOp(request_delete_range=rpc_pb2.DeleteRangeRequest(key=b"key", range_end=range_end))
     bodies = [rpc_pb2.TxnRequest(success=[operation]).SerializeToString() for operation in (*[put] * 15, delete)]
     data = b"".join(
