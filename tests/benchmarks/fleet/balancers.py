@@ -19,6 +19,7 @@ from tests.benchmarks.fleet.verifier import REAL_AFFINITIES, Verifier
 
 CLAIM_P99_MS_MAX: Final = 100
 LAG_P99_MS_MAX: Final = 250
+_PING_ROUND_S: Final = 0.0001
 _WARM_UP_S: Final = 0.1
 _HOPELESS_SHARE: Final = 0.0125
 """Once this share of a probe's planned flows is late, its p99 cannot meet the limit."""
@@ -125,15 +126,21 @@ class Fleet:
                 awaits_snapshot=self._has_affinities and self._is_mirror,
                 is_sampled=number in self._sampled,
             )
+            self._answer_pings()
         if self._has_affinities:
             assert isinstance(target, RocinanteTarget)
             for _ in self._balancers:
                 target.start_periodic_calls(self.generator, target.connect_reporter())
+                self._answer_pings()
             options: dict[str, Any] = {"port": FIRST_PORT} if filters else {}
             if not self._is_mirror:
                 options["mirror"] = False
             make_claimed = make_session if self._shape.has_sessions else make_flow
             self._verifier = Verifier(self._stack, target, self.counters, make_claimed, **options)
+
+    def _answer_pings(self) -> None:
+        """Serves the open connections. A thousand TLS handshakes can take longer than a node waits for a response."""
+        self.generator.run(_PING_ROUND_S)
 
     def has_loaded(self) -> bool:
         return bool(self.counters.loaded == self._watch_count)
