@@ -18,7 +18,7 @@ import pytest
 
 FILES_SHOWN: Final = 15
 BUDGET_S: Final = 1400
-"""CPU seconds for the tests of `.ci/run`. They use 750 to 1,000, depending on the speed of a shared machine."""
+"""CPU seconds for the tests of `.ci/run`. They use 900 to 1,250, depending on the speed of a shared machine."""
 
 
 def read_cpu_s() -> float:

@@ -13,7 +13,7 @@ SCENARIOS: Final = {
     "VRRP": "e2e/layer4/test_vrrp_pair.py::test_failed_checks_and_restarts_end_no_connection_and_move_no_address",
     "Raft under faults": "faults/test_faults.py::test_short_fault_scenario_violates_no_invariants",
     "the first start": "integration/node/test_histories.py::test_empty_majority_serves_nothing_until_a_disk_returns",
-    "membership": "integration/node/test_membership.py",
+    "membership": "integration/node/test_membership.py::test_leader_removes_itself_under_writes",
     "backups": "integration/node/test_restored_cluster.py",
     "snapshots": "integration/node/test_snapshots.py::test_follower_recovers_from_kill_during_snapshot_transfer",
     "TLS and tokens": (
@@ -47,7 +47,6 @@ SCENARIOS: Final = {
     "the units": "e2e/packaging/test_units.py",
     "the version": "e2e/packaging/test_version.py",
     "alerts and dashboards": "e2e/packaging/test_monitoring.py",
-    "the collection": "e2e/ansible/test_collection.py",
     "the test tools": "tools",
 }
 """The path in tests/ for each subject."""
