@@ -13,6 +13,8 @@ from __future__ import annotations
 import os
 import secrets
 import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar, Final
@@ -76,6 +78,17 @@ class SecretTlsFiles(TlsFiles):
 
     def load_into(self, context: ssl.SSLContext, contents: TlsFileContents) -> None:
         context.load_verify_locations(cadata=contents.authority.decode())
-        with os.fdopen(os.memfd_create("certificate"), "wb", buffering=0) as file:  # `ssl` loads keys only by path
-            file.write(contents.certificate + contents.key)
-            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+        with _serve_at_path(contents.certificate) as certificate, _serve_at_path(contents.key) as key:
+            context.load_cert_chain(certificate, key)
+
+
+@contextmanager
+def _serve_at_path(content: bytes) -> Iterator[str]:
+    """Yields a path from which a few kilobytes can be read once, because `ssl` loads keys only by path.
+
+    It is a pipe, which keeps a key off the disk. Portable builds of Python, such as conda's, cannot create a memfd."""
+    reader, writer = os.pipe()
+    with os.fdopen(reader, "rb"):
+        with os.fdopen(writer, "wb") as pipe:
+            pipe.write(content)
+        yield f"/proc/self/fd/{reader}"
