@@ -3,7 +3,7 @@
 # .deps with this interpreter (default: that of .venv).
 set -euo pipefail
 cd "$(dirname "$0")/.."
-version=0.13.9
+version=0.14.1
 directory="$PWD/.deps/uv-$version"
 if ! [ -x "$directory/bin/uv" ]; then
     rm -rf "$directory" "$directory.partial"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from rocinante.backends.evacuation.traffic import Traffic, TrafficWindow
 from rocinante.formats.failover import BalancerState
@@ -73,7 +73,7 @@ def encode_readiness(readiness: Readiness) -> pb.BalancerReport.Readiness | None
         lagging_links=readiness.lagging_links[:_LAGGING_LINKS_MAX],
     )
     left_out = readiness.left_out._asdict() if any(readiness.left_out) else None
-    fields = bounded._asdict() | {"left_out": left_out}
+    fields: dict[str, Any] = bounded._asdict() | {"left_out": left_out}
     if (window := fields.pop("window")).number:
         traffic = list(map(math.ceil, window.traffic))
         fields |= {"window_number": window.number, "sampling": window.sampling, "traffic": traffic}

@@ -18,7 +18,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError
 
@@ -257,7 +257,8 @@ def encode_report(service: str, kind: StatusKind, report: BalancerReport, parts_
 
 
 def _split_report(report: BalancerReport) -> Iterator[bytes]:
-    message = pb.BalancerReport(**report._asdict() | {"entries": None, "readiness": encode_readiness(report.readiness)})
+    fields: dict[str, Any] = report._asdict() | {"entries": None, "readiness": encode_readiness(report.readiness)}
+    message = pb.BalancerReport(**fields)
     header_bytes = size = message.ByteSize()
     for address, entry in report.entries.items():
         item = pb.BalancerReport.Entry(address=address, **entry._asdict())

@@ -308,7 +308,8 @@ def _print_drained(ctx: typer.Context, request: _Request, result: BackendChanges
     backends = [item.backend for item in outcome.observations]
     expired = [backend for backend in backends if backend.has_passed_deadline]
     connections = {backend.address: backend.cut_connections for backend in expired}  # each service counts the same
-    document = _build_document(request, result, (backend.state for backend in backends)) | {
+    document = _build_document(request, result, (backend.state for backend in backends))
+    document |= {
         "safe_to_stop": all(backend.safe_to_stop for backend in backends),
         "deadline_passed": bool(expired),
         "cut_sessions": _add_counts([backend.cut_sessions for backend in expired]),

@@ -69,7 +69,7 @@ def _convert_parameter_value(parameter: Any, ctx: Any, value: Any) -> Any:
     declared = get_declaration(parameter)
     is_list = parameter.multiple or parameter.nargs == -1
     if value is None and not parameter.required:
-        converted: Any = () if is_list else None
+        converted: Any = None
     elif value is not None and not is_list and declared.parser is not None:
         converted = declared.parser(value)
     elif declared.parser is not None or (converted := _convert_plain_value(declared, value)) is None:

@@ -16,7 +16,7 @@ import ssl
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
@@ -257,7 +257,7 @@ def bytes_from_json(item: Mapping[str, Any], name: str) -> bytes:
 
 def _members_from_json(body: Any) -> cluster_pb2.MembersResponse:
     field_names = cluster_pb2.Member.DESCRIPTOR.fields_by_name  # newer nodes may send additional fields
-    member_fields = (
+    member_fields: Iterable[dict[str, Any]] = (
         {name: item[name] for name in field_names} | {"id": parse_id(item["id"])} for item in body["members"]
     )
     members = [cluster_pb2.Member(**fields) for fields in member_fields]

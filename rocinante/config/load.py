@@ -83,7 +83,7 @@ class _BoundedYamlLoader(Composer, CParser, Resolver):
         self.nodes = 0
         self.depth = 0
 
-    def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node | None:
+    def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node:
         mark = self._get_next_mark()
         self._count_nodes(1, mark)
         self.depth += 1

@@ -143,7 +143,8 @@ def agent_to_json(view: AgentView) -> dict[str, Any]:
 def agent_from_json(item: dict[str, Any]) -> AgentView:
     """Converts an agent's REST API representation. A field that the node does not send gets its default."""
     fields = {name: item[key] for name, key in AGENT_API_NAMES.items() if key in item}
-    return AgentView(**fields | {"instance": int(item["instance"], 16)})
+    fields["instance"] = int(item["instance"], 16)
+    return AgentView(**fields)
 
 
 def agent_from_message(message: cluster_pb2.Agent) -> AgentView:

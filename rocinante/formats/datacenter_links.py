@@ -174,7 +174,8 @@ def link_from_json(item: dict[str, Any]) -> LinkView:
     """Parses a link status from its REST API representation. Fields that an older node does not send get their
     defaults."""
     values = {name: item[to_camel_case(name)] for name in LinkView.__slots__ if to_camel_case(name) in item}
-    return LinkView(**values | {name: LinkState(values[name]) for name in ("state", "out_state")})
+    values |= {name: LinkState(values[name]) for name in ("state", "out_state")}
+    return LinkView(**values)
 
 
 def conflict_to_json(conflict: KeyConflict) -> dict[str, Any]:

@@ -54,7 +54,8 @@ def _coalesce_data_events(events: Sequence[Any]) -> Sequence[Any]:
     frames stay separate, because flood protection counts them."""
     merged: list[Any] = []
     parts: list[bytes] = []
-    for event, next_event in pairwise([*events, None]):
+    padded: list[Any] = [*events, None]
+    for event, next_event in pairwise(padded):
         if not _is_large_data_frame(event):
             merged.append(event)
             continue

@@ -108,7 +108,7 @@ class Scheduler:
 
     def record_trace(self, text: str) -> None:
         """Appends a line to the trace and includes it in the hash of the run."""
-        self.hash = crc32(text.encode(), self.hash)
+        self.hash = crc32(text.encode(), self.hash & 0xFFFFFFFF)
         line = f"{self.now:10.4f} {self.current_host.name if self.current_host else '-':8} {text}"
         self.trace.append(line)
         if self.verbose:

@@ -367,7 +367,10 @@ class AsyncFlows(AsyncWrapper):
         self, flows: bytes | FlowColumns | Flow | Iterable[Flow], *, timeout_s: float | None = None
     ) -> FlowLookupResult:
         """Looks up flows like `get_many`, but tries each node at most once."""
-        return await run_in_greenlet(lambda: wait_for_result(self._wrapped.lookup(flows, timeout_s=timeout_s)))
+        result: FlowLookupResult = await run_in_greenlet(
+            lambda: wait_for_result(self._wrapped.lookup(flows, timeout_s=timeout_s))
+        )
+        return result
 
 
 class AsyncClusterClient(AsyncWrapper):

@@ -296,7 +296,7 @@ _WRITES_REJECTED_BY_KIND: Final = {
 def create_alert(kind: str, subject: str, text: str, **overrides: Any) -> Alert:
     """Creates an alert of the given kind. `overrides` replace the defaults from the catalog."""
     definition = ALERT_DEFINITIONS[kind]
-    defaults = {
+    defaults: dict[str, Any] = {
         "level": definition.level,
         "advice": definition.advice.format(subject=subject),
         "runbook": definition.runbook,

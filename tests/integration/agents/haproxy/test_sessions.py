@@ -215,9 +215,9 @@ def test_stale_entries_from_reload_handover_are_corrected(
             encode_table_definition(7, table_bytes(COUNTERS)),
             (COUNTERS.expire_ms - 30_000).to_bytes(4),
         )
-        for number, (key, count) in enumerate({1: 1, 2: 7, 3: 3}.items(), 1):
+        for number, (key, value) in enumerate({1: 1, 2: 7, 3: 3}.items(), 1):
             resync_frames += encode_frame(
-                StickFrameType.TIMED_UPDATE, number.to_bytes(4) + ttl + key.to_bytes(4) + bytes((count,))
+                StickFrameType.TIMED_UPDATE, number.to_bytes(4) + ttl + key.to_bytes(4) + bytes((value,))
             )
         lb1.send(resync_frames + RESYNC_FINISHED)
         assert lb1.next_event() == ControlFrame(RESYNC_CONFIRM)
