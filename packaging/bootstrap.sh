@@ -10,7 +10,8 @@
 #
 # A second run only compares a stamp (lock files, pyproject.toml, path, Python version). A broken or incomplete .venv is
 # recreated. Debian packages are installed only as root, and their services are neither started nor enabled.
-# PYTHON=… chooses the interpreter (3.11 or later).
+# The interpreter is that of .python-version. A host without it uses its own python3, as the Debian package does.
+# PYTHON=… chooses another one (3.11 or later).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin # Debian omits these for ordinary users
@@ -54,14 +55,14 @@ apt_install() {
 }
 
 find_python() {
-    local candidate
-    for candidate in ${PYTHON:-python3 python3.14 python3.13 python3.12 python3.11}; do
+    local candidate candidates=${PYTHON:-python$(<.python-version) python3}
+    for candidate in $candidates; do
         if "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
             command -v "$candidate"
             return
         fi
     done
-    die "no Python 3.11 or later (looked for: ${PYTHON:-python3 python3.14 python3.13 python3.12 python3.11}); set PYTHON=…"
+    die "no Python 3.11 or later (looked for: $candidates); set PYTHON=…"
 }
 
 # Checks that .venv works and uses the requested Python, if any.
