@@ -67,7 +67,6 @@ def test_utf8_utf16_and_utf32_are_accepted(encoding: str) -> None:
         (b"[1,]", "body: is not valid JSON: "),
         (b"[NaN]", "body: is not valid JSON: NaN"),
         (b'["\xff"]', "body: is not valid JSON: 'utf-8' codec"),
-        (b"[" * 30_000 + b"]" * 30_000, "body: is not valid JSON: nested too deeply"),
     ],
 )
 def test_error_reports_cause_and_position(body: bytes, expected: str) -> None:

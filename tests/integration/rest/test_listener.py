@@ -154,6 +154,7 @@ def test_invalid_request_gets_400_with_reason(rest: RestHarness, head: bytes, re
         b"GET http://localhost/v1/status HTTP/1.1\r\nHost: other.example",
         b"GET /v1/status HTTP/1.0",
         b"GET /readyz HTTP/1.1",
+        b"GET /readyz HTTP/1.1\r\nHost: 2001:db8::1",
     ],
 )
 def test_host_header_is_ignored_or_optional(shared: RestHarness, head: bytes) -> None:
@@ -311,5 +312,5 @@ def test_internal_unix_sockets_reject_direct_connections() -> None:
             assert other_process.stdout == b""
             with socket.socket(socket.AF_UNIX) as same_process:
                 same_process.connect("\0" + name)
-                same_process.sendall(CLOSING_REQUEST)
+                same_process.sendall(NOT_FOUND_REQUEST)
                 assert parse_statuses(same_process.recv(100)) == [403]

@@ -31,6 +31,7 @@ from rocinante.server.api.rest.workers import PoolConnection, RestWorkers
 
 _TOO_MANY_CONNECTIONS: Final = "this node has too many connections; retry or use another node"
 _CONTENT_LENGTH: Final = re.compile(rb"\r\nContent-Length: (\d+)")
+_STATUS_WITHOUT_BODY: Final = re.compile(rb"HTTP/1\.[01] [23]04 ")
 _CONNECTION_CLOSE: Final = b"\r\nConnection: close"
 _DISPATCH_RETRY_S: Final = 0.01
 
@@ -235,7 +236,9 @@ class IncomingConnection(asyncio.Protocol):
         if self._has_eof and request.request_class is RequestSchedulingClass.LONG_LIVED:
             self._disconnected.set()
         body, request.body = request.body, None  # the worker closes the body
-        extra_environ = self._client_environ | {"wsgi.input": body.data} if body else self._client_environ
+        extra_environ = self._client_environ | ({"wsgi.input": body.data} if body else {})
+        if b"host" in request.headers:
+            extra_environ["HTTP_HOST"] = request.headers[b"host"].decode("latin-1")
         self._pool_connection.send(request.head, request.request_class, extra_environ, self._relay_response)
 
     def _reject_request(self, rejection: HttpRequestError) -> None:
@@ -263,8 +266,8 @@ class IncomingConnection(asyncio.Protocol):
     # --- responses
 
     def _relay_response(self, data: bytes) -> None:
-        """Forwards a chunk of the worker's response to the client. A waitress response either has a `Content-Length` or
-        ends when the pool connection closes."""
+        """Forwards a chunk of the worker's response to the client. A waitress response has no body, has a
+        `Content-Length`, or ends when the pool connection closes."""
         request, pool_connection = self._running_request, self._pool_connection
         assert request is not None
         assert pool_connection is not None
@@ -276,7 +279,7 @@ class IncomingConnection(asyncio.Protocol):
             self._response_head += data
             head, separator, body = self._response_head.partition(b"\r\n\r\n")
             length, is_head = _CONTENT_LENGTH.search(head), request.http.method == "HEAD"
-            size = 0 if is_head else int(length[1]) if length else inf
+            size = 0 if is_head or _STATUS_WITHOUT_BODY.match(head) else int(length[1]) if length else inf
             if not separator or (0 < size < inf and not body):  # send the head and a small body in one packet
                 return
             self._worker_closes = _CONNECTION_CLOSE in head

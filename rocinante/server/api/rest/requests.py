@@ -44,7 +44,10 @@ _STREAM_PATHS: Final = frozenset({"/v1/events", "/v1/snapshot"})
 TICKET_HEADER: Final = b"rocinante-ticket"
 """The internal header that the application uses to look up a request's client and body. It is stripped from client
 requests."""
-_STRIPPED_HEADERS: Final = frozenset((TICKET_HEADER, b"content-length", b"transfer-encoding", b"expect", b"connection"))
+_STRIPPED_HEADERS: Final = frozenset(
+    (TICKET_HEADER, b"content-length", b"transfer-encoding", b"expect", b"connection", b"host")
+)
+"""The application receives `Host` beside the head, because waitress would reject a probe that has none or an odd one."""
 _INVALID_TARGET_BYTE: Final = re.compile(rb"[^!-~]")
 _CONTROL_BYTE: Final = re.compile(rb"[\0-\x08\x0b\x0c\x0e-\x1f\x7f]")
 """Patterns for the bytes that waitress rejects in a request target and in a header. The listener rejects them first, so
@@ -100,9 +103,8 @@ class IncomingRequest:
             self.closes_connection = True  # a proxy may frame the request differently (RFC 9112, 6.1)
         self.expects_continue = not http.is_http10 and headers.get(b"expect", b"").lower() == b"100-continue"
         request_line = b"%s %s HTTP/%s" % (http.method.encode(), target, b"1.0" if http.is_http10 else b"1.1")
-        self.head = request_line + b"".join(
-            [b"\r\n%s: %s" % header for header in headers.items() if header[0] not in _STRIPPED_HEADERS]
-        )
+        fields = [b"\r\n%s: %s" % header for header in headers.items() if header[0] not in _STRIPPED_HEADERS]
+        self.head = request_line + b"\r\nhost: pool" + b"".join(fields)
         """The request head to send to waitress, without the terminating blank line."""
         if _CONTROL_BYTE.search(self.head):
             raise HttpRequestError(400, "a header contains a control character")

@@ -105,6 +105,7 @@ class WaitressPool:
         if extra_environ is None:
             start_response("403 Forbidden", [])
             return []
+        del environ["HTTP_HOST"]
         environ.update(extra_environ)
         self._running.add(threading.get_ident())
         try:
