@@ -5,7 +5,7 @@ A connection may raise only `Broken`, and must report the events of each call in
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tests.fuzz.targets.wire import PREFACE, feed_client, feed_servers, record_exchange
@@ -35,6 +35,7 @@ def test_server_survives_arbitrary_bytes(parts: list[bytes]) -> None:
 @pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(FRAME, max_size=12))
+@example([b"\0\0\7\x10\0\0\0\0\0\0\0\0\1u=3"]).via("PRIORITY_UPDATE, which browsers send")
 def test_server_survives_arbitrary_frames(frames: list[bytes]) -> None:
     feed_servers([PREFACE, SETTINGS_FRAME, *frames])
     feed_servers([VALID_CLIENT_BYTES, *frames])
