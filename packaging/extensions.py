@@ -76,6 +76,10 @@ class BuildWithCython(build_ext):
             self.extensions = []
         super().run()
 
+    def get_ext_filename(self, fullname: str) -> str:
+        # Python 3.15 would add the platform to the suffix, and earlier versions do not import such a file.
+        return fullname.replace(".", "/") + SUFFIX
+
     def build_extensions(self) -> None:
         # A Python that is installed under a custom prefix would add its own library path to every module.
         self.compiler.linker_so = [flag for flag in self.compiler.linker_so if not flag.startswith("-Wl,-rpath")]
