@@ -1,4 +1,4 @@
-# Development tasks; `make` lists the main ones. Requires python3 (3.11 or later), make and git, and installs the rest.
+# Development tasks; `make` lists the main ones. Requires Python (3.15, or the system's from 3.11), make and git, and installs the rest.
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
@@ -25,7 +25,7 @@ KUBERNETES := kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=
 # conda-forge packages for `make current-proxies`, which the sticky session tests run besides Debian's
 PROXIES := nginx=1.31 caddy=2.11
 # Python versions from conda-forge for `make wheel-test` and `make lower-bounds`; "t" means free-threaded
-PYTHONS := 3.11 3.12 3.13 3.14 3.14t
+PYTHONS := 3.11 3.12 3.13 3.14 3.15 3.14t
 # $(call conda,DIRECTORY,PACKAGES)
 conda = tool=$$(command -v micromamba mamba conda | head -n 1) || true; \
 	[ -n "$$tool" ] || { echo "$(1) comes from conda-forge: please install micromamba"; exit 1; }; \
@@ -291,7 +291,7 @@ distributions: setup-dev ## Test on Debian 12, Debian 13 and Ubuntu 24.04 (root;
 	@$(BOOTSTRAP) apt debootstrap
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/platforms/test_distributions.py $(ARGS)
 
-wheel-test: setup-dev $(PYTHONS:%=.deps/python-%/bin/python) ## Run a node on Python 3.11 to 3.14, from a wheel that another of them built
+wheel-test: setup-dev $(PYTHONS:%=.deps/python-%/bin/python) ## Run a node on Python 3.11 to 3.15, from a wheel that another of them built
 	@$(BOOTSTRAP) apt g++ libleveldb-dev
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/platforms/test_wheels.py $(ARGS)
 

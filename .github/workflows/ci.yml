@@ -41,7 +41,7 @@ jobs:
     timeout-minutes: ${{ github.event_name == 'schedule' && 240 || 60 }}
     # The tests need Debian's packages, and root to create network namespaces, mounts and systemd hosts.
     container:
-      image: debian:12
+      image: python:3.15-bookworm # Debian 12, with the Python of .python-version
       options: --privileged --init --cgroupns host --shm-size 2g
       # The hosts use overlay mounts, which the container's own overlay file system cannot back.
       volumes: [/tmp, /var/lib/rocinante-lab, /var/cache]

@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.platforms.environments import VirtualEnv, copy_checkout, run_isolated
 from tests.support.tools import ROOT
 
-PYTHONS: Final = ("3.11", "3.12", "3.13", "3.14")
+PYTHONS: Final = ("3.11", "3.12", "3.13", "3.14", "3.15")
 LOCK_FILE: Final = ROOT / "requirements.lock"
 IMPORT_SCRIPT: Final = """
 import importlib, rocinante.compiled
@@ -27,7 +27,7 @@ def build(directory: Path, version: str) -> Path:
     return builder.build_wheel(copy_checkout(directory / "source"), directory / "dist")
 
 
-@pytest.mark.parametrize(("version", "builder"), list(zip(PYTHONS, reversed(PYTHONS), strict=True)))
+@pytest.mark.parametrize(("version", "builder"), list(zip(PYTHONS, (PYTHONS[-1], *PYTHONS[:-1]), strict=True)))
 def test_node_runs_from_wheel_built_with_other_python_version(tmp_path: Path, version: str, builder: str) -> None:
     environment = VirtualEnv(tmp_path / "venv", version)
     environment.install("--no-deps", "--require-hashes", "--requirement", LOCK_FILE)
