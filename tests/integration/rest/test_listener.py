@@ -71,6 +71,8 @@ FRAMING_CASES = {
     "space before colon": (PUT + b"Content-Length : 0\r\n\r\n", [400]),
     "bare LF in header": (PUT + b"A: b\nContent-Length: 5\r\n\r\n", [400]),
     "bare LF in chunk size line": (CHUNKED + b"\r\n1;\na\r\nb\r\n0\r\n\r\n", [400]),
+    "asterisk without OPTIONS": (b"GET * HTTP/1.1\r\n\r\n", [400]),
+    "CONNECT": (b"CONNECT /livez HTTP/1.1\r\n\r\n", [400]),
     "non-ASCII target": (b"GET /\xff HTTP/1.1\r\n\r\n", [400]),
     "chunked body too large": (
         b"POST /v1/sessions HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n10000\r\n",

@@ -95,6 +95,8 @@ class IncomingRequest:
         target = (http.path.encode("latin-1") + (http.query and b"?" + http.query)).partition(b"#")[0]
         if _INVALID_TARGET_BYTE.search(target):
             raise HttpRequestError(400, "the URL contains a character that is not printable ASCII; percent-encode it")
+        if http.method == "CONNECT" or (http.path == "*" and http.method != "OPTIONS"):
+            raise HttpRequestError(400, f"{http.method} is not supported for this target")
         self.headers = headers = dict(http.headers)
         # Normalized as Bottle does for routing.
         self.path = "/" + unquote(http.path.partition("#")[0], errors="ignore").lstrip("/")
