@@ -4,6 +4,7 @@ its updater process."""
 from __future__ import annotations
 
 import errno
+import gc
 import os
 import subprocess
 import sys
@@ -65,6 +66,22 @@ def running_python(*program: str) -> Iterator[subprocess.Popen[str]]:
             yield process
         finally:
             process.kill()
+
+
+def test_close_frees_the_table_without_a_garbage_collection(client: Client, tmp_path: Path) -> None:
+    def is_table_mapped() -> bool:
+        mappings = Path("/proc/self/maps").read_text().splitlines()
+        return any(str(tmp_path) in line and ".head" not in line for line in mappings)
+
+    client.flows.put([tcp_record(1)])
+    gc.disable()
+    try:
+        with client.flows.mirror(shared=tmp_path) as mirror:
+            assert tcp_record(1) in mirror
+            assert is_table_mapped()
+        wait_until(lambda: not is_table_mapped())
+    finally:
+        gc.enable()
 
 
 @pytest.mark.slow

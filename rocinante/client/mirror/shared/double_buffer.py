@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from functools import partial
 from itertools import count
 from typing import Concatenate, Final, ParamSpec, TypeVar
 
@@ -51,7 +53,9 @@ class TableBuffer(MirrorTable):
         """Number of row stores created so far, which is also the number of the next one."""
         self._spare_stores: list[SharedRowStore] = []
         """Empty row stores available for reuse."""
-        super().__init__(flow_filter, columns_only=True, row_store_factory=self._acquire_store)
+        self._store_factory = partial(TableBuffer._acquire_store, weakref.proxy(self))
+        """A bound method would form a cycle, which keeps the file's memory until a garbage collection."""
+        super().__init__(flow_filter, columns_only=True, row_store_factory=self._store_factory)
 
     def _acquire_store(self, key_bytes: int) -> SharedRowStore:
         """Returns a row store for keys of this length, reusing an empty one if possible. Both buffers request stores in
@@ -107,7 +111,7 @@ class TableBuffer(MirrorTable):
             self._spare_stores.append(store)
             return
         tables = self._tables.tables
-        tables.setdefault(origin, FlowTable(origin, self._acquire_store)).stores[store.key_bytes] = store
+        tables.setdefault(origin, FlowTable(origin, self._store_factory)).stores[store.key_bytes] = store
 
 
 class SharedTableWriter:

@@ -19,6 +19,7 @@ import mmap
 import os
 import secrets
 import struct
+import weakref
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from functools import cache
 from pathlib import Path
@@ -317,6 +318,7 @@ class SharedTableFile:
         """Opens an existing table file. Raises OSError or ValueError."""
         self.path = path
         self._file = path.open("r+b" if writable else "rb", buffering=0)
+        weakref.finalize(self, self._file.close)  # a lock-free read may still use the file after its mirror has closed
         self._protection = mmap.PROT_READ | (mmap.PROT_WRITE if writable else 0)
         self._metadata_mapping = mmap.mmap(self._file.fileno(), _EXTENTS_OFFSET, prot=self._protection)
         self._words = memoryview(self._metadata_mapping).cast("Q")

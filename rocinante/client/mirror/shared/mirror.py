@@ -272,6 +272,7 @@ class SharedMirrorUpdater(StreamingFlowMirror[SharedTableWriter]):
     def _run_stream_loop(self, handed_over: threading.Event) -> None:
         super()._run_stream_loop(handed_over)
         self._on_stop()
+        super()._drop_table()  # only this process's reference: the next updater takes the table over
         self._files.release_updater_lock()  # another process may now become the updater
 
     @property
