@@ -298,7 +298,7 @@ def _declare_global_options(  # only declares the options and is never passed th
         _global_option(
             "--timeout DURATION",
             f"Request timeout including retries, such as 500ms or 2m (default {CLIENT_TIMEOUT_S:g}s). If set, "
-            "the command also waits for nodes that have not started yet.",
+            "every command but `status` also waits for nodes that have not started yet.",
             _make_settings_field_setter("timeout_s"),
             parser=duration_parser(above_s=0, max_s=CLIENT_TIMEOUT_S_MAX),
         ),

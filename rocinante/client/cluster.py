@@ -241,8 +241,8 @@ class AdminClient:
         )
 
     def digest(self, at_index: int = 0, *, endpoint: str | None = None, timeout_s: float | None = None) -> StateDigest:
-        """Returns the BLAKE2b-256 digest of a node's entire state as soon as `at_index` is applied, or immediately if
-        it is 0. All nodes have the same digest at the same index."""
+        """Returns the BLAKE2b-256 digest of a node's entire state once `at_index` is applied, or immediately if it is
+        0. A busy node may have applied more by then, so compare only digests that have the same `index`."""
         request = admin_pb2.DigestRequest(at_index=at_index)
         response = self._connection.query_node(DIGEST, request, self._connection.resolve_endpoint(endpoint), timeout_s)
         return StateDigest(response.index, response.digest, response.revision)
