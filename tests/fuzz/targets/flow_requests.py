@@ -21,8 +21,9 @@ def check_flow_request(data: bytes) -> None:
     parsed = parse_request(data)
     try:
         wrapped = WrappedRequest.decode(data)
-    except InvalidArgument:
-        assert parsed is None
+    except InvalidArgument as error:
+        # Only `decode` visits the fields in Python, so only it limits their number (corpus: many-unknown-fields).
+        assert parsed is None or "must have at most" in str(error)
         return
     request_type = pb.UpdateFlowsRequest if wrapped.path == UPDATE_PATH else pb.DeleteFlowsRequest
     with suppress(DecodeError):
