@@ -63,7 +63,7 @@ class WrappedRequest(NamedTuple):
                 request = request + field.data if path == _PATHS[tag] else field.data
                 path = _PATHS[tag]
         session, seq, ack, timeout_ms = numbers.values()
-        return cls(path, request, SessionRequestId(session, seq, ack), timeout_ms)
+        return cls(path, request, SessionRequestId(session, seq, ack), timeout_ms & 0xFFFFFFFF)  # a uint32
 
 
 def wrap_response(seq: int, path: str, response: bytes, leader_field: bytes) -> bytes:
