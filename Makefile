@@ -384,7 +384,7 @@ lab-packages: package
 	-@$(PY) -m tests.e2e.hosts packages --previous
 
 .deps/python-%/bin/python:
-	@$(call conda,.deps/python-$*,$(if $(filter %t,$*),python-freethreading=$(*:t=),python=$* python-gil))
+	@$(call conda,.deps/python-$*,$(if $(filter %t,$*),python-freethreading=$(*:t=),python=$* "python_abi=$*=*_cp$(subst .,,$*)"))
 
 setup:
 	@$(BOOTSTRAP) run
