@@ -109,7 +109,7 @@ test-grpcio: setup-dev ## Run the gRPC integration tests on grpcio
 # The plugins are checked from ansible/, so that their package is not named like Ansible's own `ansible.plugins`.
 types: setup-dev ## Run the type checker
 	PYTHONHASHSEED=0 $(PY) -m mypy --strict rocinante packaging ansible/roles ansible/playbooks/callback_plugins
-	cd ansible && PYTHONHASHSEED=0 ../$(PY) -m mypy --config-file ../pyproject.toml --cache-dir ../.mypy_cache/plugins \
+	cd ansible && PYTHONHASHSEED=0 "$(CURDIR)/$(PY)" -m mypy --config-file ../pyproject.toml --cache-dir ../.mypy_cache/plugins \
 		--explicit-package-bases plugins
 
 # Checks imports, attributes and call signatures, but not the types of values.
