@@ -47,7 +47,7 @@ requests."""
 _STRIPPED_HEADERS: Final = frozenset(
     (TICKET_HEADER, b"content-length", b"transfer-encoding", b"expect", b"connection", b"host")
 )
-"""The application receives `Host` beside the head, because waitress rejects a probe without a valid one."""
+"""The application receives `Host` separately, because waitress rejects a probe without a valid one."""
 _INVALID_TARGET_BYTE: Final = re.compile(rb"[^!-~]")
 _CONTROL_BYTE: Final = re.compile(rb"[\0-\x08\x0b\x0c\x0e-\x1f\x7f]")
 """Patterns for the bytes that waitress rejects in a request target and in a header. The listener rejects them first, so
