@@ -253,7 +253,7 @@ class TlsManager:
         if self.allow_plaintext:
             return ""
         expired = (Alarm.CERTIFICATE_EXPIRED, Alarm.AUTHORITY_EXPIRED)
-        return next((alarm for alarm in self.expiry_alarms(time.time()) if alarm.startswith(expired)), "")
+        return next((alarm for alarm in self.expiry_alarms(time.time()) if Alarm.from_message(alarm) in expired), "")
 
     def expiry_alarms(self, now_s: float) -> tuple[str, ...]:
         """Returns an alarm message each for the certificate and its CA if it has expired or expires soon."""

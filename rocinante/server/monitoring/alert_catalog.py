@@ -44,8 +44,8 @@ class AlertDefinition(NamedTuple):
     runbook: str
     effect: str
     command: str = ""
-    alarm: str = ""
-    """Prefix of the node alarm that raises this alert."""
+    alarm: Alarm | None = None
+    """The node alarm that raises this alert."""
     resolved_text: str = ""
     """Text of the event that is recorded when the alert is resolved. If empty, the alert's own text is used with the
     prefix "over: "."""
@@ -282,6 +282,9 @@ ALERT_DEFINITIONS: Final = {
         "The impact on users is unknown.", _LOG_COMMAND),
 }  # fmt: skip
 """Alert definitions by kind. The kind `alarm` covers every node alarm that has no kind of its own."""
+_KINDS_BY_ALARM: Final[dict[Alarm | None, str]] = {
+    definition.alarm: kind for kind, definition in ALERT_DEFINITIONS.items() if definition.alarm
+}
 _IMPACT_QUORUM_AT_RISK: Final = "If one more node fails, the cluster will lose quorum."
 _WRITES_REJECTED: Final = "Writes are rejected."
 _KINDS_THAT_STOP_A_VOTER: Final = ("disk-full", "disk-stalled", "stalled", "not-ready", "catching-up", "log-conflict")
@@ -307,12 +310,7 @@ def create_alert(kind: str, subject: str, text: str, **overrides: Any) -> Alert:
 def alert_from_alarm(node: str, alarm: str, directory: str = "") -> Alert:
     """Creates an alert from the text of a node alarm. `node` is the name of the node that raised it, and `directory` is
     a path on its data disk."""
-    matching_kinds = (
-        kind
-        for kind, definition in ALERT_DEFINITIONS.items()
-        if definition.alarm and alarm.startswith(definition.alarm)
-    )
-    kind = next(matching_kinds, "alarm")
+    kind = _KINDS_BY_ALARM.get(Alarm.from_message(alarm), "alarm")
     command = f"df -h {shlex.quote(directory)}" if directory and kind == "disk-full" else ""
     return create_alert(kind, node, f"{node}: {alarm}", command=command)
 

@@ -310,8 +310,7 @@ class HealthMonitor:
             self._read_detector.set_stalled()  # the node may be far behind or partitioned
         stalled = [detector for detector in self._detectors if detector.is_stalled]
         self._verdict, self._checked_at = self._build_verdict(stalled), now
-        alarms = (self._read_detector.activity.alarm, self._write_detector.activity.alarm)
-        if not (has_leader or self._reported_verdict.stall.startswith(alarms)):
+        if not (has_leader or Alarm.from_message(self._reported_verdict.stall) is Alarm.NOT_SERVING):
             stalled = [detector for detector in stalled if detector.activity.scope is not ProgressPrerequisite.CLUSTER]
         self._leaderless_verdict = self._build_verdict(stalled)
         self._report_verdict(self._leaderless_verdict)
