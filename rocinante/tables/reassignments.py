@@ -28,7 +28,7 @@ from rocinante.flows.key import KEY_V4_BYTES, unmap_address
 from rocinante.flows.record import BACKEND_V4, HAS_BACKEND
 from rocinante.flows.value import NARROW_BYTES, unpack_variable_fields, widen_value
 from rocinante.tables.events import FlowChangeEvent
-from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, BulkFlowLookup, look_up_flows
+from rocinante.tables.flow_lookup import BulkFlowLookup, look_up_flows
 from rocinante.tables.flow_rows import ParsedFlowBatch, find_live_rows, iter_batch_keys
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.rows import OVERFLOW, get_slot_deadlines
@@ -81,8 +81,9 @@ def have_same_backend(first: bytes, second: bytes) -> bool:
     return _identify_backend(first) == _identify_backend(second)
 
 
-def mask_different_backends(first: RawArray, second: RawArray) -> Mask:
-    """Returns a mask of the fixed-width flow values whose backend address or port differs."""
+def _mask_changed_backend_fields(first: RawArray, second: RawArray) -> Mask:
+    """Returns a mask of the fixed-width flow values whose backend fields are not identical. It only selects the
+    candidates, and `have_same_backend` decides."""
     old = view_value_fields(first)
     new = view_value_fields(second)
     differs: Mask = (old["flags"] ^ new["flags"]) & _BACKEND_FLAGS != 0
@@ -117,7 +118,7 @@ def _iter_candidates(tables: FlowTables, batch: ParsedFlowBatch) -> Iterator[Raw
             if rows.size and batch.pairs is None:
                 _, slots = split_batch(unpacked(batch.raw_batch), batch.info.kind)
                 old, new = store.slots.take(rows), slots.take(positions)
-                differs = _mask_shortened(old, new) | mask_different_backends(old, new)
+                differs = _mask_shortened(old, new) | _mask_changed_backend_fields(old, new)
                 positions = positions[differs | (store.states[rows] == OVERFLOW)]
             is_candidate[positions] = True
         yield keys[is_candidate]
@@ -127,12 +128,8 @@ def _iter_moved_flows(keys: RawArray, before: BulkFlowLookup, after: BulkFlowLoo
     """Yields the key and new value of each flow that both lookups found with different assignments."""
     old_statuses, old_slots = before.get_statuses_and_values()
     new_statuses, new_slots = after.get_statuses_and_values()
-    is_live = (old_statuses != 0) & (new_statuses != 0)
-    is_variable = (old_statuses | new_statuses) >= VARIABLE_RECORD_FLAG
     is_shortened = _mask_shortened(old_slots, new_slots)
-    is_moved = is_live & ~is_variable & (is_shortened | mask_different_backends(old_slots, new_slots))
-    yield from zip(keys[is_moved].tolist(), new_slots[is_moved].tolist(), strict=True)
-    for position in np.flatnonzero(is_live & is_variable).tolist():
+    for position in np.flatnonzero((old_statuses != 0) & (new_statuses != 0)).tolist():
         value = after.get_value(position)
         if is_shortened[position] or not have_same_backend(before.get_value(position), value):
             yield keys[position].tobytes(), value
