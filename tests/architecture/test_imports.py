@@ -303,7 +303,7 @@ def declared_dependencies(*groups: str) -> set[str]:
 @cache
 def module_providers() -> Mapping[str, list[str]]:
     """Maps each top-level module to the distributions that provide it."""
-    return {"markdown_it": ["markdown-it-py"], **packages_distributions()}  # only `make docs` must install it
+    return packages_distributions()
 
 
 def find_undeclared_imports(files: list[SourceFile], names: set[str]) -> list[str]:

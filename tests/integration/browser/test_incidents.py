@@ -18,7 +18,7 @@ from rocinante.server.monitoring.alert_catalog import alert_from_alarm
 from rocinante.server.monitoring.event_log import EventBatch
 from tests.integration.browser.demo_node import FLOW_COUNT, XSS_PAYLOAD, DemoNode, make_flood, make_flows
 from tests.integration.browser.pages import DemoPage
-from tests.support.tools import requires
+from tests.support.tools import ROOT, requires
 
 pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
 
@@ -188,6 +188,21 @@ def test_peer_alarm_is_shown_with_duration_and_runbook(page: DemoPage) -> None:
     page.click("dialog .primary")
     page.node.peer_alerts.clear()
     page.wait_text("health-text", "Healthy")
+    assert page.console_errors() == []
+
+
+def test_runbook_dialog_shows_code_and_follows_links(page: DemoPage) -> None:
+    page.open()
+    page.node.peer_alerts["node3"] = (make_flows_full_alert("node3", 750),)
+    page.wait_text("alerts", "no room for more flows")
+    page.run_script("document.querySelector('#alerts a[href^=docs]').href = 'docs/conntrack.md#set-up-two-gateways'")
+    page.click("#alerts a[href^='docs']")
+    page.wait_dialog("Set up two gateways")
+    code = page.run_script("return [...document.querySelectorAll('dialog li pre')].map((block) => block.textContent)")
+    assert (ROOT / "docs/examples/gateway/keepalived.conf").read_text() in code
+    assert "Monitor the gateways" not in page.run_script("return document.querySelector('dialog').textContent")
+    page.click("dialog .textlink")
+    page.wait_dialog("Deploy gateways and directors with Ansible")
     assert page.console_errors() == []
 
 

@@ -349,6 +349,15 @@ def test_custom_wwwroot_can_have_docs_directory(tmp_path: Path) -> None:
         assert rest.http.get("/docs/Guide.html").text == "<p>docs/Guide.html"
 
 
+def test_manual_page_as_html_escapes_markup(tmp_path: Path) -> None:
+    (tmp_path / "docs").mkdir()
+    (tmp_path / "index.html").touch()
+    (tmp_path / "docs/alerts.md").write_text("# A\n<script>")
+    with serve_rest(wwwroot=tmp_path) as rest:
+        assert rest.http.get("/docs/alerts.md?html").text == "<h1>A</h1>\n<p>&lt;script&gt;</p>\n"
+        assert rest.http.get("/docs/alerts.md").text == "# A\n<script>"
+
+
 def as_follower(status: NodeStatus, **leader: object) -> NodeStatus:
     """Returns `status` changed to that of a follower. `leader` overrides fields of its view of the leader."""
     default_peer = ObservedPeerStatus(

@@ -106,7 +106,7 @@ def _serve_ui_file(ctx: RestContext, name: str) -> RestResponse:
     NotFound."""
     root = ctx.server.wwwroot
     if _MANUAL_PAGE.fullmatch(name):
-        return _serve_manual_page(root, name)
+        return _serve_manual_page(root, name, as_html=ctx.query.get_flag("html"))
     if root is None:
         raise NotFound("the web UI is not installed on this node; the REST API is under /v1 (see /openapi.json)")
     try:
@@ -123,13 +123,18 @@ def _serve_ui_file(ctx: RestContext, name: str) -> RestResponse:
     return file_response(root, str(path.relative_to(root)))
 
 
-def _serve_manual_page(wwwroot: Path | None, file: str) -> RestResponse:
-    """Serves a page of the manual as plain text, so that the web UI can show runbooks without internet access."""
+def _serve_manual_page(wwwroot: Path | None, file: str, *, as_html: bool) -> RestResponse:
+    """Serves a page of the manual as text, or as HTML for the web UI, so that runbooks need no internet access."""
     name = file.removeprefix(MANUAL_DIR)
     preferred_root = wwwroot / MANUAL_DIR if wwwroot is not None else REPOSITORY / MANUAL_DIR
     root = preferred_root if preferred_root.is_dir() else REPOSITORY / MANUAL_DIR
     if not (root / name).is_file():
         raise NotFound(f"{error_fragments.NO_SUCH_PATH}/{file[:200]}")
+    if as_html:
+        from markdown_it import MarkdownIt  # most nodes never show a runbook
+
+        html = MarkdownIt("js-default").render((root / name).read_text("utf-8"))  # this preset escapes raw HTML
+        return RestResponse(html.encode(), content_type="text/html; charset=utf-8")
     response = file_response(root, name)
     response.content_type = "text/plain; charset=utf-8"
     return response
