@@ -80,7 +80,7 @@ class KeyValue:
     version: int
     """Number of times the key has been written since its creation."""
     lease: int = 0
-    """The ID of the key's lease, or 0 if it has none."""
+    """The ID of the key's etcd lease, or 0 if it has none."""
 
     @classmethod
     def from_pb(cls, kv: kv_pb2.KeyValue) -> KeyValue:

@@ -81,7 +81,7 @@ class KvClient:
         - `if_absent`: writes only if the key does not exist. Otherwise the result is falsy, and its `previous` holds
           the current value.
         - `ttl`: deletes the key after this time unless it is written again. It is a number of seconds (at least two) or
-          text such as "10m". The key gets its own lease, as it would with an etcd client.
+          text such as "10m". The key gets its own etcd lease.
 
         Raises InvalidArgument (empty key, or key or value too large), OutcomeUnknown, Unavailable or
         ResourceExhausted."""

@@ -125,7 +125,7 @@ class _LockLease:
 
 
 class DistributedLock(ClosingContext):
-    """A distributed lock based on a lease, created by `client.kv.lock`. Only one thread or task may use an instance at
+    """A distributed lock on an etcd lease, created by `client.kv.lock`. Only one thread or task may use an instance at
     a time, so each contender needs its own.
 
     The lock `import` uses the keys `import/…`, and the oldest one holds it. It is compatible with `etcdctl lock`.

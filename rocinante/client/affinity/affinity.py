@@ -80,7 +80,7 @@ class FlowAffinity(ClosingContext):
       backend. A deleted flow is not.
     - Outages: after one timeout or error, calls return the local choice without waiting, until the cluster responds in
       time again. The writes continue in the background: first moves and releases, then lost records, then claims, which
-      get only the rest of their TTL. `problem` also reports three fallbacks in a row.
+      get only the rest of their TTL. `problem` also reports three local choices in a row.
     - A full flow table rejects only new flows. They use the local choice, and are claimed when there is space.
     - Records without a backend, such as the sniffer's, are claimed like missing ones, and keep their other fields.
     - Changes of flows that the filters do not select are noticed only at their renewal.
@@ -276,8 +276,8 @@ class FlowAffinity(ClosingContext):
         """Moves a flow off a failed backend with a compare-and-set, and returns the flow's new backend. Without a port,
         `failed` stands for all ports of its address.
 
-        If another load balancer has already moved the flow, its choice is kept. Waiting and fallback work as in
-        `get_or_assign`."""
+        If another load balancer has already moved the flow, its choice is kept. The call waits and handles outages
+        like `get_or_assign`."""
         flow, key = parse_flow(flow)
         pattern = parse_backend(failed, "failed")
 

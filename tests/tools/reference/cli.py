@@ -4,14 +4,24 @@ from __future__ import annotations
 
 import inspect
 import runpy
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import typer
 
 from rocinante.cli.help import _COMMAND_ALIASES, collect_help_sections
 from rocinante.cli.main import PROGRAM, SUBCOMMANDS, app
-from tests.tools.reference.markdown import ROOT, code_block, code_list, escape, link, prose, table
+from tests.tools.reference.markdown import (
+    ROOT,
+    Row,
+    code_block,
+    code_list,
+    escape,
+    find_common_rows,
+    link,
+    prose,
+    table,
+)
 
 
 def render() -> Iterator[str]:
@@ -29,12 +39,18 @@ def render() -> Iterator[str]:
     yield "## Global options"
     rows = [row for section in collect_help_sections(root, root_context).values() for row in section]
     yield _render_parameters("Option", rows)
+    yield "## Common options"
+    yield "Several commands have these options. Each of them names the ones that it accepts."
+    common = find_common_rows(
+        row for context in contexts for rows in _collect_sections(context).values() for row in rows if row[0][0] == "-"
+    )
+    yield _render_parameters("Option", common)
     yield "## Exit status"
     yield table(("Status", "Meaning"), manual["EXIT_STATUS"])
     for context in contexts:
         if not context.command.hidden:
             yield f"{'##' if context.parent is root_context else '###'} `{context.command_path}`"
-            yield from _render_command(context, [child for child in contexts if child.parent is context])
+            yield from _render_command(context, [child for child in contexts if child.parent is context], common)
     yield "## Aliases"
     yield "These subcommand names, familiar from other tools, also work."
     yield table(
@@ -43,12 +59,15 @@ def render() -> Iterator[str]:
     )
 
 
-def _render_command(context: Any, children: list[Any]) -> Iterator[str]:
+def _render_command(context: Any, children: list[Any], common: list[Row]) -> Iterator[str]:
     command = context.command
     yield code_block("text", " ".join([context.command_path, *command.collect_usage_pieces(context)]))
     yield prose(inspect.cleandoc(command.help or ""))
-    for title, rows in collect_help_sections(command, context).items():
-        yield _render_parameters(title, [(names, text) for names, text in rows if not names.endswith("--help")])
+    sections = _collect_sections(context)
+    for title, rows in sections.items():
+        yield _render_parameters(title, [row for row in rows if row not in common])
+    if shared := [row[0] for rows in sections.values() for row in rows if row in common]:
+        yield f"{link('Common options')}: {code_list(shared)}."
     if links := [link(f"`{child.info_name}`", child.command_path) for child in children if not child.command.hidden]:
         yield f"Subcommands: {', '.join(links)}."
     if command.epilog:
@@ -57,7 +76,14 @@ def _render_command(context: Any, children: list[Any]) -> Iterator[str]:
         yield code_block("sh", "\n".join(line.strip() for line in examples))
 
 
-def _render_parameters(title: str, rows: list[tuple[str, str]]) -> str:
+def _collect_sections(context: Any) -> dict[str, list[Row]]:
+    return {
+        title: [(names.strip(), text) for names, text in rows if not names.endswith("--help")]
+        for title, rows in collect_help_sections(context.command, context).items()
+    }
+
+
+def _render_parameters(title: str, rows: Iterable[Row]) -> str:
     return table((title, "Description"), ((f"`{names.strip()}`", escape(text)) for names, text in rows))
 
 

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
 from tests.support.markdown import slugify
 
+Row = tuple[str, ...]
 ROOT: Final = Path(__file__).resolve().parents[3]
 REFERENCE_DIR: Final = ROOT / "docs" / "reference"
 _CODE_SPAN: Final = re.compile(r"(`[^`]*`)")
 _MARKUP: Final = re.compile(r"[*\\]|<(?=[A-Za-z/!?])|(?<!\w)_|(?<=\])\(")
 _MANUAL_PAGE: Final = re.compile(r"(?<![\w/])docs/([\w/-]+\.md(?:#[\w-]+)?)")
+_COMMON_USES_MIN: Final = 4
 _CLIENT_MODULE: Final = re.compile(r"(?<![\w/])client/[\w/]+\.py\b")
 
 
@@ -49,6 +52,16 @@ def code_block(language: str, text: str) -> str:
 def link(text: str, heading: str = "") -> str:
     """Returns a link to a heading of the same page, by default the one that equals `text`."""
     return f"[{text}](#{slugify(heading or text)})"
+
+
+def find_common_rows(rows: Iterable[Row]) -> list[Row]:
+    """Returns the rows that many tables repeat, so that a page can describe them once. A row's first cell is its name,
+    and only the most frequent row of each name qualifies."""
+    common: dict[str, Row] = {}
+    for row, uses in Counter(rows).most_common():
+        if uses >= _COMMON_USES_MIN:
+            common.setdefault(row[0], row)
+    return sorted(common.values())
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -7,10 +7,21 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from rocinante.server.api.rest.openapi import build_document
-from rocinante.server.api.rest.routing import SESSION, RestRoute, all_routes
-from tests.tools.reference.markdown import code_block, code_list, escape, link, prose, sentence, table
+from rocinante.server.api.rest.routing import RestRoute, all_routes
+from tests.tools.reference.markdown import (
+    Row,
+    code_block,
+    code_list,
+    escape,
+    find_common_rows,
+    link,
+    prose,
+    sentence,
+    table,
+)
 
 Spec = dict[str, Any]
+_PARAMETER_HEADER: Final = ("Parameter", "In", "Type", "Description")
 _DISPLAYED_BOUND_MAX: Final = 2**53
 """A larger maximum is only the limit of the integer type, and is omitted."""
 
@@ -25,22 +36,25 @@ def render() -> Iterator[str]:
     yield prose(document["info"]["description"].strip())
     yield "## Routes"
     yield table(("Route", "Purpose"), ((link(_title(route)), escape(route.spec["summary"])) for route in routes))
-    yield "## Common headers"
-    yield "Each route lists the request headers that it accepts."
-    yield _render_parameters(list(SESSION.specs))
+    yield "## Common parameters"
+    yield "Several routes have these parameters and headers. Each of them names the ones that it accepts."
+    common = find_common_rows(row for route in routes for row in _list_parameters(route) if row[1] != "path")
+    yield table(_PARAMETER_HEADER, common)
     responses = [item for route in routes for item in route.spec["responses"].items()]
     headers = {name: spec for _, response in responses for name, spec in response.get("headers", {}).items()}
     yield table(("Response header", "Description"), ((f"`{name}`", _describe(spec)) for name, spec in headers.items()))
     yield "## Errors"
     shared = document["components"]["responses"]
     errors = {status: _describe(shared[_target(spec)]) for status, spec in responses if "$ref" in spec}
+    universal = {status for status in errors if all(status in route.spec["responses"] for route in routes)}
+    yield f"Every route can return these statuses: {', '.join(sorted(universal))}. Each lists its other errors."
     yield table(("Status", "Meaning"), sorted(errors.items()))
     for tag, description in tags.items():
         yield f"## {tag}"
         yield sentence(description)
         for route in routes:
             if tag in route.spec["tags"]:
-                yield from _render_route(route)
+                yield from _render_route(route, common, universal)
     yield "## Schemas"
     for name, schema in sorted(document["components"]["schemas"].items()):
         yield f"### {name} object"
@@ -60,7 +74,7 @@ def _describe(spec: Spec) -> str:
     return sentence(escape(spec.get("description", "")))
 
 
-def _render_route(route: RestRoute) -> Iterator[str]:
+def _render_route(route: RestRoute, common: list[Row], universal_errors: set[str]) -> Iterator[str]:
     spec = route.spec
     permission = {"": "none", "any": "any"}.get(route.required_permission.text, f"`{route.required_permission.text}`")
     if alternative := route.required_permission.alternative:
@@ -69,28 +83,26 @@ def _render_route(route: RestRoute) -> Iterator[str]:
     yield sentence(escape(spec["summary"]))
     yield prose(spec.get("description", ""))
     yield f"[Permission](../access.md): {permission}. Operation ID: `{spec['operationId']}`."
-    parameters = spec.get("parameters", [])
-    yield _render_parameters([parameter for parameter in parameters if parameter not in SESSION.specs])
-    if common := [parameter["name"] for parameter in parameters if parameter in SESSION.specs]:
-        yield f"{link('Common headers')}: {code_list(common)}."
+    parameters = list(_list_parameters(route))
+    yield table(_PARAMETER_HEADER, (row for row in parameters if row not in common))
+    if shared := [row[0] for row in parameters if row in common]:
+        yield f"{link('Common parameters')}: {', '.join(shared)}."
     if body := spec.get("requestBody"):
         yield f"Request body: {_format_content(body)}. {_describe(body)}".strip()
         if example := body["content"].get("application/json", {}).get("example"):
             yield code_block("json", json.dumps(example))
     responses = spec["responses"].items()
-    yield table(
-        ("Status", "Body", "Description"),
-        ((status, _format_content(item), _describe(item)) for status, item in responses if "$ref" not in item),
-    )
-    yield f"{link('Errors')}: {', '.join(status for status, item in responses if '$ref' in item)}."
+    for status, item in responses:
+        if "$ref" not in item:
+            yield f"Response {status}: " + " ".join(filter(None, (sentence(_format_content(item)), _describe(item))))
+    if errors := [status for status, item in responses if "$ref" in item and status not in universal_errors]:
+        yield f"{link('Errors')}: {', '.join(errors)}."
 
 
-def _render_parameters(parameters: list[Spec]) -> str:
-    rows = []
-    for spec in parameters:
+def _list_parameters(route: RestRoute) -> Iterator[Row]:
+    for spec in route.spec.get("parameters", []):
         location = f"{spec['in']}, required" if spec.get("required") and spec["in"] != "path" else spec["in"]
-        rows.append((f"`{spec['name']}`", location, _format_type(spec["schema"]), _describe(spec)))
-    return table(("Parameter", "In", "Type", "Description"), rows)
+        yield f"`{spec['name']}`", location, _format_type(spec["schema"]), _describe(spec)
 
 
 def _format_content(spec: Spec) -> str:

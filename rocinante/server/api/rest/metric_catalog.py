@@ -169,7 +169,7 @@ NODE_METRICS: Final[dict[str, tuple[MetricSpec, ...]]] = {
         _gauge("state_keys", "Keys in the state machine."),
         _gauge("state_kv_bytes", "Size of all keys and values, including past versions."),
         _gauge("state_kv_history", "Key versions retained for past revisions."),
-        _gauge("state_leases", "Number of key leases."),
+        _gauge("state_leases", "Number of etcd leases."),
         _gauge("state_session_result_bytes", "Size of the results cached for client retries."),
         _gauge("state_session_results", "Results cached for client retries."),
         _gauge("state_sessions", "Number of client sessions."),

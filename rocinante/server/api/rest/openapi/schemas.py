@@ -60,7 +60,7 @@ KEY_VALUE_FIELDS: Final[dict[str, Schema]] = KEY_FIELDS | {
     "create_revision": with_description(UINT, "The revision at which the key was last created"),
     "mod_revision": with_description(UINT, "The revision of the key's last change"),
     "version": with_description(UINT, "Number of changes since the key was created"),
-    "lease": with_description(LARGE_UINT, "The ID of the key's lease; 0 if it has none"),
+    "lease": with_description(LARGE_UINT, "The ID of the key's etcd lease; 0 if it has none"),
 }
 REVISION: Final = with_description(UINT, "The revision of the key-value store")
 FLOW_WRITABLE_FIELDS: Final[dict[str, Schema]] = {
