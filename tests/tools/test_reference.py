@@ -39,6 +39,7 @@ def test_every_command_and_option_is_in_reference(surface: Surface) -> None:
     assert not surface["commands"].keys() - sections.keys()
     for command, names in surface["commands"].items():
         options = re.findall(r"^\| `(.*?)`", sections[command] + sections["Global options"], re.M)
+        options += re.findall(r"^\[Common options\]\S+ (.*)", sections[command], re.M)
         documented = set(re.findall(r"-[\w-]+", " ".join(options)))
         assert not {name for name in names if name.startswith("-")} - documented, command
 
