@@ -6,7 +6,7 @@ its calls in order. `stream` is the HTTP/2 stream ID of a call."""
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from rocinante.net import constants, http2
@@ -205,9 +205,9 @@ class GrpcConnection(Http2EventListener):
 
     # --- HTTP/2 callbacks (`Http2EventListener`)
 
-    def on_data(self, stream_id: int, parts: Sequence[bytes], ended: bool) -> None:
+    def on_data(self, stream_id: int, data: bytes, ended: bool) -> None:
         stream = self._streams.get(stream_id)
-        size = len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
+        size = len(data)
         if stream is None or not stream.is_active:  # the call has ended for the local application
             self._http2.release_window(stream_id, size)
             if stream is not None:
@@ -215,10 +215,10 @@ class GrpcConnection(Http2EventListener):
             return
         if not size and not ended:
             self._count_overhead_frame("empty frames")
-        messages = None if stream.reader or len(parts) > 1 else split_messages(parts[0], self._message_bytes_max)
+        messages = None if stream.reader else split_messages(data, self._message_bytes_max)
         if messages is None:
             try:
-                messages = self._read_messages(stream, parts, ended)
+                messages = self._read_messages(stream, data, ended)
             except GrpcCallError as fault:
                 self._http2.release_window(stream_id, size)
                 stream.remote_closed = ended
@@ -234,14 +234,14 @@ class GrpcConnection(Http2EventListener):
         elif ended:
             self._on_remote_half_close(stream_id, stream)
 
-    def _read_messages(self, stream: GrpcStreamState, parts: Sequence[bytes], ended: bool) -> list[bytes]:
+    def _read_messages(self, stream: GrpcStreamState, data: bytes, ended: bool) -> list[bytes]:
         """Buffers received data and returns the messages that it completes. Raises `GrpcCallError`."""
         reader = stream.reader
         if reader is None:
             reader = stream.reader = MessageReader(self._message_bytes_max, stream.encoding)
         self.partial_message_bytes -= reader.buffered_bytes
         try:
-            messages = reader.feed(*parts)
+            messages = reader.feed(data)
             if self.partial_message_bytes + reader.buffered_bytes > constants.PARTIAL_MESSAGE_BYTES_MAX:
                 raise GrpcCallError(GrpcStatus.RESOURCE_EXHAUSTED, "too much data in partially received messages")
             if ended and not reader.at_message_boundary:

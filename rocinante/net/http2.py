@@ -74,7 +74,7 @@ class Http2EventListener(Protocol):
     def on_headers(self, stream: int, headers: Headers, ended: bool) -> None:
         """Handles the initial headers of a request or response. `ended` is the END_STREAM flag."""
 
-    def on_data(self, stream: int, parts: Sequence[bytes], ended: bool) -> None:
+    def on_data(self, stream: int, data: bytes, ended: bool) -> None:
         """Handles the payload of one or more DATA frames.
 
         The bytes must be acknowledged with `release_window`, even if the stream is no longer known."""

@@ -179,7 +179,7 @@ class H2Backend(Http2Connection):
             return
         if event.flow_controlled_length > size:
             self.release_window(stream_id, event.flow_controlled_length - size)
-        listener.on_data(stream_id, (bytes(event.data),), ended)
+        listener.on_data(stream_id, bytes(event.data), ended)
         self._record_remote_end(stream_id, ended)
 
     def _record_remote_end(self, stream_id: int, ended: bool) -> None:

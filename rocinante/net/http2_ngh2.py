@@ -8,12 +8,10 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from itertools import pairwise
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import ngh2
 
-from rocinante.limits import KIB
 from rocinante.net import constants
 from rocinante.net.codes import Http2ErrorCode
 from rocinante.net.http2 import (
@@ -31,43 +29,13 @@ VERSIONS: Final = {"ngh2": ngh2.__version__, "libnghttp2": _BUNDLED_LIBNGHTTP2.g
 
 _SETTINGS_MAX: Final = 32
 _PENDING_ACKS_MAX: Final = 1_000
-_LARGE_FRAME_BYTES: Final = 8 * KIB
-_COALESCE_BYTES_MIN: Final = 4 * _LARGE_FRAME_BYTES
-"""DATA frames are coalesced only if at least this many bytes arrived in one read."""
 _EMPTY_SETTINGS_FRAME: Final = b"\0\0\0\4\0\0\0\0\0"
 _DUMMY_REQUEST_PREFIX: Final = b"\x83\x86\x84\x01\1x\0\1v"
 """An HPACK block for a dummy request (POST, http, /, x) that ends just before the value of a header named `v`."""
 
 
-class _CoalescedDataFrames(NamedTuple):
-    """Consecutive DATA frames of one stream."""
-
-    stream_id: int
-    parts: Sequence[bytes]
-    end_stream: bool
-
-
-def _coalesce_data_events(events: Sequence[Any]) -> Sequence[Any]:
-    """Coalesces consecutive large DATA frames of the same stream into one event.
-
-    A message of several megabytes spans hundreds of frames, and reporting each one costs more than merging them. Small
-    frames stay separate, because flood protection counts them."""
-    merged: list[Any] = []
-    parts: list[bytes] = []
-    padded: list[Any] = [*events, None]
-    for event, next_event in pairwise(padded):
-        if not _is_large_data_frame(event):
-            merged.append(event)
-            continue
-        parts.append(event.data)
-        if event.end_stream or not _is_large_data_frame(next_event) or next_event.stream_id != event.stream_id:
-            merged.append(_CoalescedDataFrames(event.stream_id, parts, event.end_stream))
-            parts = []
-    return merged
-
-
-def _is_large_data_frame(event: Any) -> bool:
-    return type(event) is ngh2.DataReceived and len(event.data) >= _LARGE_FRAME_BYTES
+def _continues(event: Any, stream_id: int) -> bool:
+    return type(event) is ngh2.DataReceived and event.stream_id == stream_id and bool(event.data)
 
 
 @lru_cache(maxsize=256)
@@ -116,8 +84,7 @@ class Ngh2Backend(Http2Connection):
             self._h2.receive_data(data)
         except ngh2.NGH2Error as error:
             raise FatalConnectionError(str(error)) from None
-        events = self._h2.events()
-        self._dispatch_events(_coalesce_data_events(events) if len(data) >= _COALESCE_BYTES_MIN else events)
+        self._dispatch_events(self._h2.events())
 
     def data_to_send(self) -> bytes:
         try:
@@ -136,16 +103,21 @@ class Ngh2Backend(Http2Connection):
             return False
 
     def _dispatch_events(self, events: Sequence[Any]) -> None:
+        """Reports the events. Consecutive DATA frames of a stream are joined, which costs less than reporting each.
+        An empty frame is not joined to its predecessor, because flood protection counts it."""
         if (listener := self._listener) is None:
             return
-        for event in events:
+        parts: list[bytes] = []
+        for following, event in enumerate(events, 1):
             kind = type(event)
             if kind is ngh2.DataReceived:
-                self._unreleased_bytes += len(event.data)
-                listener.on_data(event.stream_id, (event.data,), event.end_stream)
-            elif kind is _CoalescedDataFrames:
-                self._unreleased_bytes += sum(map(len, event.parts))
-                listener.on_data(event.stream_id, event.parts, event.end_stream)
+                parts.append(event.data)
+                if following < len(events) and _continues(events[following], event.stream_id):
+                    continue
+                data = b"".join(parts)
+                parts = []
+                self._unreleased_bytes += len(data)
+                listener.on_data(event.stream_id, data, event.end_stream)
             elif kind is ngh2.RequestReceived or kind is ngh2.ResponseReceived:
                 listener.on_headers(event.stream_id, event.headers, event.end_stream)
             elif kind is ngh2.StreamClosed:

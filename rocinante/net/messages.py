@@ -81,22 +81,9 @@ class MessageReader:
         """Whether the reader is at a message boundary, with no partial message buffered."""
         return self._missing_bytes < 0 and not self._partial_prefix
 
-    def feed(self, *parts: bytes) -> list[bytes]:
+    def feed(self, data: bytes) -> list[bytes]:
         """Consumes data and returns the messages that it completes. Raises `GrpcCallError`."""
         messages: list[bytes] = []
-        for part in parts:
-            if 0 < len(part) < self._missing_bytes:  # fast path for the middle of a large message
-                self._buffer_chunk(part)
-            else:
-                self._parse_messages(part, messages)
-        return messages
-
-    def _buffer_chunk(self, part: bytes) -> None:
-        self._parts.append(part)
-        self._missing_bytes -= len(part)
-        self.buffered_bytes += len(part)
-
-    def _parse_messages(self, data: bytes, messages: list[bytes]) -> None:
         offset, end = 0, len(data)
         while offset < end:
             if self._missing_bytes < 0:
@@ -111,7 +98,9 @@ class MessageReader:
             offset += len(part)
             if len(part) < self._missing_bytes:
                 if part:
-                    self._buffer_chunk(part)
+                    self._parts.append(part)
+                    self._missing_bytes -= len(part)
+                    self.buffered_bytes += len(part)
                 continue
             if self._parts:
                 self._parts.append(part)
@@ -120,6 +109,7 @@ class MessageReader:
                 self.buffered_bytes = 0
             self._missing_bytes = -1
             messages.append(self._decompress(part) if self._compressed else part)
+        return messages
 
     def _parse_prefix(self, prefix: bytes) -> None:
         self._compressed = prefix[0]

@@ -86,13 +86,8 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
         self.certificate_names = names_from_certificate(transport.get_extra_info("peercert"))
         super().connection_made(transport)
 
-    def handle_data(self, data: bytes | memoryview) -> None:
-        super().handle_data(data)
-        if (
-            self.is_write_paused
-            and self.connection.unsent_bytes > constants.UNREAD_RESPONSE_BYTES_MAX
-            and self.transport
-        ):
+    def on_data_while_paused(self) -> None:
+        if self.connection.unsent_bytes > constants.UNREAD_RESPONSE_BYTES_MAX and self.transport:
             # The client keeps sending requests but does not read the responses. If only its flow-control windows are
             # full, the server must keep reading in order to receive WINDOW_UPDATE frames.
             self.transport.pause_reading()
@@ -115,20 +110,21 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
     def dispatch_events(self, events: list[ConnectionEvent]) -> None:
         calls = self.calls
         for event in events:
-            kind = type(event)
-            if kind is CallStarted:
-                self._start_call(event)  # type: ignore[arg-type]  # narrowed by `kind`
-                continue
-            if kind is ConnectionDraining:
+            if type(event) is MessageReceived:
+                if (call := calls.get(event.stream)) is None:
+                    continue
+                if call.requests is None:
+                    self._on_single_request(call, event)
+                else:
+                    call.requests.put(event)
+            elif isinstance(event, CallStarted):
+                self._start_call(event)
+            elif isinstance(event, ConnectionDraining):
                 self.drained.set()
                 self._end_streaming_calls()
+            elif (call := calls.get(event.stream)) is None:
                 continue
-            call = calls.get(event.stream)  # type: ignore[union-attr]  # all other events belong to a call
-            if call is None:
-                continue
-            if kind is MessageReceived:
-                self._on_message(call, event)  # type: ignore[arg-type]
-            elif kind is CallCanceled:
+            elif isinstance(event, CallCanceled):
                 del calls[call.stream]
                 self._server.open_call_count -= 1
                 call.notify_canceled()
@@ -150,10 +146,7 @@ class GrpcServerProtocol(GrpcProtocol[ServerConnection]):
         else:
             server.application(call)
 
-    def _on_message(self, call: IncomingCall, event: MessageReceived) -> None:
-        if call.requests is not None:
-            call.requests.put(event)
-            return
+    def _on_single_request(self, call: IncomingCall, event: MessageReceived) -> None:
         if event.held_bytes:
             # The call may run for a long time, and its request must not use up the flow-control window of other calls.
             self.release_window(event)

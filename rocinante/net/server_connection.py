@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -276,17 +276,17 @@ class FastPathConnection(ServerConnection):
             self._handler_cache[headers] = method
         return method
 
-    def on_data(self, stream_id: int, parts: Sequence[bytes], ended: bool) -> None:
+    def on_data(self, stream_id: int, data: bytes, ended: bool) -> None:
         if (waiting := self._pending_calls.pop(stream_id, None)) is not None:
             headers, method = waiting
-            requests = split_messages(parts[0], self._message_bytes_max) if ended and len(parts) == 1 else None
+            requests = split_messages(data, self._message_bytes_max) if ended else None
             if requests and len(requests) == 1 and self.backlog_bytes <= constants.UNSENT_BYTES_MAX:
                 response = method(requests[0])
                 if response is not None:
-                    self._send_response(stream_id, len(parts[0]), response)
+                    self._send_response(stream_id, len(data), response)
                     return
             super().on_headers(stream_id, headers, False)
-        super().on_data(stream_id, parts, ended)
+        super().on_data(stream_id, data, ended)
 
     def _send_response(self, stream_id: int, request_bytes: int, response: bytes) -> None:
         self._http2.release_window(stream_id, request_bytes)

@@ -80,15 +80,21 @@ class GrpcProtocol(SharedBufferProtocol, Generic[C]):
         self.flush()
 
     def handle_data(self, data: bytes | memoryview) -> None:
+        connection = self.connection
         try:
-            self.connection.receive(data, self.loop.time())
+            connection.receive(data, self.loop.time())
         except FatalConnectionError as error:
-            self.dispatch_events(self.connection.pop_events())
+            self.dispatch_events(connection.pop_events())
             self._close_with_error(str(error))
             return
-        self.dispatch_events(self.connection.pop_events())
-        if self._blocked_writers or self.connection.needs_flush:
+        self.dispatch_events(connection.pop_events())
+        if self._blocked_writers or connection.needs_flush:
             self.flush_soon()
+        if self.is_write_paused:
+            self.on_data_while_paused()
+
+    def on_data_while_paused(self) -> None:
+        """Handles a peer that sends data while the transport's write buffer is full."""
 
     def pause_writing(self) -> None:
         self.is_write_paused = True

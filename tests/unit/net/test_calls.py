@@ -480,7 +480,7 @@ def test_settings_and_empty_frame_floods_close_connection() -> None:
     stream = pair.client.start_call(PATH)
     pair.pump()
     empty = b"\0\0\0\0\0" + stream.to_bytes(4, "big")
-    assert flood_until_error(lambda: pair.server_options.receive(empty, 0), 2_000) == "too many empty frames"
+    assert flood_until_error(lambda: pair.server_options.receive(empty * 1_000, 0), 1) == "too many empty frames"
 
 
 def test_rapid_reset_flood_closes_connection(monkeypatch: pytest.MonkeyPatch) -> None:
