@@ -170,8 +170,8 @@ def encode_delete(origin: str, keys: Iterable[bytes]) -> bytes:
 
 def encode_keys(keys: Iterable[bytes]) -> bytes:
     """Encodes flow keys as `u32 count | (u8 length | key)…`."""
-    key_list = list(keys)
-    return _COUNT.pack(len(key_list)) + b"".join([bytes((len(key),)) + key for key in key_list])
+    parts = [len(key).to_bytes() + key for key in keys]
+    return _COUNT.pack(len(parts)) + b"".join(parts)
 
 
 def encode_flow_end(now_ms: int, origin: str, keys: Iterable[bytes]) -> bytes:

@@ -79,7 +79,7 @@ class StrictClient:
         for source in [self.ready.pop(0) for _ in range(len(self.ready))]:
             assert len(source.queue) <= limits.FLOW_STREAM_REQUESTS_MAX
             while source.queue:
-                self.requests.append(request := source.queue.popleft()[1])
+                self.requests.append(request := source.queue.popleft()[0])
                 response = WriteFlowsResponse(update={"applied": request}).update.SerializeToString()
                 source.respond(len(self.requests), UPDATE_PATH, response, ResponseTrailer((), b""))
             source.resume()

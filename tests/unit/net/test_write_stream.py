@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rocinante import limits
+from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX
 from tests.unit.net.echo_server import run_async
 from tests.unit.net.strict_client import StrictClient
 
@@ -42,6 +43,22 @@ def test_write_stream_leaves_requests_beyond_queue_limit_to_flow_control():
     run_async(scenario)
 
 
+def test_write_stream_queues_nothing_after_large_request():
+    async def scenario():
+        client = await connect()
+        data = frame(bytes(INLINE_BYTES_MAX + 1)) + frame(b"a")
+        for start in range(0, len(data), 16_000):
+            client.h2.send_data(client.stream, data[start : start + 16_000])
+        await client.exchange()
+        assert len(client.ready[0].queue) == 1
+        while client.ready:
+            client.respond()
+            await client.exchange()
+        assert client.responses[-1] == b"a"
+
+    run_async(scenario)
+
+
 def test_write_stream_sends_nothing_to_full_socket():
     async def scenario():
         client = await connect()
@@ -73,14 +90,13 @@ def test_reset_drops_queued_requests():
 
 
 def test_two_streams_of_one_connection_get_their_own_requests():
-
     async def scenario():
         client = await connect()
         second = client.start_call("/write")
         for stream, request in [(second, b"a"), (second, b"b"), (client.stream, b"c"), (client.stream, b"d")] * 2:
             client.h2.send_data(stream, frame(request))
-            await client.exchange()
-            client.respond()
+        await client.exchange()
+        client.respond()
         await client.exchange()
         assert client.responses == [b"first", b"c", b"d", b"c", b"d"]
         assert len(client.messages[second]) == 4

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from google.protobuf.empty_pb2 import Empty
@@ -68,8 +69,12 @@ class WrappedRequest(NamedTuple):
 
 def wrap_response(seq: int, path: str, response: bytes, leader_field: bytes) -> bytes:
     """Returns a WriteFlowsResponse with the serialized response of the unary method `path`."""
-    header = _SEQ_FIELD.pack(_SEQ_TAG, seq)
-    return b"".join((header, _RESPONSE_TAGS[path], encode_varint(len(response)), response, leader_field))
+    return b"".join((_SEQ_FIELD.pack(_SEQ_TAG, seq), _encode_result_start(path, len(response)), response, leader_field))
+
+
+@lru_cache(maxsize=256)
+def _encode_result_start(path: str, size: int) -> bytes:
+    return _RESPONSE_TAGS[path] + encode_varint(size)
 
 
 def wrap_error(seq: int, status: GrpcStatus, text: str, reason: str, leader_field: bytes) -> bytes:

@@ -3,7 +3,7 @@ packed. Only such a request can join a round."""
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -15,7 +15,6 @@ from rocinante.formats import flow_messages, flow_objects
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.flow_writes.messages import DELETE_PATH, UPDATE_PATH
 from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX
-from rocinante.state.command import new_tuple
 from rocinante.tables.flow_commands import encode_keys
 
 LANE_PATHS: Final = (DELETE_PATH, DELETE_PATH, UPDATE_PATH, UPDATE_PATH)
@@ -24,20 +23,14 @@ together."""
 _OPTIONS_BYTES_MAX: Final = 512
 """Bounds the memory of the caches that have the options as their key."""
 _KIND_OFFSET: Final = 5
+_KIND_V4: Final = int(BatchKind.V4)
+_NO_FLOWS: Final = 0, b"", b"", False
+_parse_message: Final = pb.WriteFlowsRequest.FromString
 
-
-class UsualRequest(NamedTuple):
-    lane: int
-    session: int
-    seq: int
-    ack: int
-    timeout_ms: int
-    flows: bytes
-    """A batch, or the result of `encode_keys`."""
-    options: bytes
-    """The serialized Update or Delete request without its flows."""
-    has_objects: bool
-    """Whether the flows came as protobuf messages."""
+UsualRequest = tuple[int, int, int, int, int, bytes, bytes, bool]
+"""The lane, `session`, `seq`, `ack`, `timeout_ms`, the flows, the options, and whether the flows came as protobuf
+messages. The flows are a batch, or the result of `encode_keys`. The options are the serialized Update or Delete request
+without its flows."""
 
 
 def parse_request(message: bytes) -> UsualRequest | None:
@@ -45,42 +38,39 @@ def parse_request(message: bytes) -> UsualRequest | None:
     if len(message) > INLINE_BYTES_MAX:
         return None
     try:
-        request = pb.WriteFlowsRequest.FromString(message)
-        parsed = _parse_update(request.update) if request.HasField("update") else _parse_deletion(request.delete)
+        request = _parse_message(message)
+        lane, flows, options, has_objects = (
+            _parse_update(request.update) if request.HasField("update") else _parse_deletion(request.delete)
+        )
     except (DecodeError, InvalidArgument):
         return None
     session = request.session
     seq = request.seq
     ack = request.ack
-    if parsed is None or not session or not seq or ack > seq:
-        return None
-    lane, flows, options, has_objects = parsed
-    if len(flows) > INLINE_BYTES_MAX or len(options) > _OPTIONS_BYTES_MAX:
-        return None
-    fields = lane, session, seq, ack, request.timeout_ms, flows, options, has_objects
-    usual: UsualRequest = new_tuple(UsualRequest, fields)
-    return usual
+    if session and seq and ack <= seq and 0 < len(flows) <= INLINE_BYTES_MAX and len(options) <= _OPTIONS_BYTES_MAX:
+        return lane, session, seq, ack, request.timeout_ms, flows, options, has_objects
+    return None
 
 
-def _parse_update(request: pb.UpdateFlowsRequest) -> tuple[int, bytes, bytes, bool] | None:
+def _parse_update(request: pb.UpdateFlowsRequest) -> tuple[int, bytes, bytes, bool]:
     if has_objects := not (batch := request.batch):
         batch = flow_messages.encode_objects(request)
     elif is_columnar(batch):
-        return None
+        return _NO_FLOWS
     else:
         batch = bytes(flow_messages.sanitize_batch(batch))
     request.ClearField("flows" if has_objects else "batch")
-    return 2 + (batch[_KIND_OFFSET] != BatchKind.V4), batch, request.SerializeToString(), has_objects
+    return 2 if batch[_KIND_OFFSET] == _KIND_V4 else 3, batch, request.SerializeToString(), has_objects
 
 
-def _parse_deletion(request: pb.DeleteFlowsRequest) -> tuple[int, bytes, bytes, bool] | None:
+def _parse_deletion(request: pb.DeleteFlowsRequest) -> tuple[int, bytes, bytes, bool]:
     keys = []
-    for key in request.keys:
+    for key in request.keys[:]:  # iterating over the field itself ends with an exception, which is slow
         check_key(key)
         keys.append(unmap_key(key))
     if has_objects := not keys:
         keys = flow_objects.encode_keys(request)
     if not keys:
-        return None
+        return _NO_FLOWS
     request.ClearField("tuples" if has_objects else "keys")
-    return int(len(keys[0]) != KEY_V4_BYTES), encode_keys(keys), request.SerializeToString(), has_objects
+    return 0 if len(keys[0]) == KEY_V4_BYTES else 1, encode_keys(keys), request.SerializeToString(), has_objects

@@ -49,10 +49,11 @@ from rocinante.state.command import SessionCommand
 
 _PASS_PATHS: Final = tuple(islice(cycle(LANE_PATHS), constants.FLOW_ROUND_PASSES + len(LANE_PATHS) - 1))
 """The method of each *pass*, a group of consecutive commands of one lane."""
-_Member = tuple[WriteSource, QueuedRequest, UsualRequest, SessionCommand]
+_Member = tuple[WriteSource, QueuedRequest, str, int, bool, SessionCommand]
+"""A request of a round: its source, itself, its method, its `seq`, whether it has objects, and its command."""
 _Guard = Callable[[QueuedRequest, UsualRequest, CommandTemplate], bool]
 _get_request: Final = itemgetter(1)
-_get_command: Final = itemgetter(3)
+_get_command: Final = itemgetter(5)
 
 
 class _Round(NamedTuple):
@@ -80,14 +81,17 @@ class _RoundBuilder:
 
     def take(self, source: WriteSource, guard: _Guard | None) -> bool:
         """Takes the leading requests of a source, and returns whether it had any. It stops at one that is unusual, has
-        no template, is about to expire, or that the guard rejects."""
+        no template, is about to expire, or that the guard rejects.
+
+        The requests are parsed only here, one after the other. Between two reads from sockets, with cold CPU caches,
+        that would take twice as long."""
         queue = source.queue
         position = size_bytes = 0
         while queue and size_bytes < constants.FLOW_ROUND_SOURCE_BYTES and position < constants.FLOW_ROUND_PASSES:
-            usual, message, arrival_s = request = queue[0]
-            if usual is None:
+            message, arrival_s = request = queue[0]
+            if (usual := parse_request(message)) is None:
                 break
-            lane, session, seq, ack, timeout_ms, flows, options, _ = usual
+            lane, session, seq, ack, timeout_ms, flows, options, has_objects = usual
             deadline_s = arrival_s + (timeout_ms / 1000 or self._default_timeout_s)
             if deadline_s < self._deadline_s_min or (template := self._templates[lane, options]) is None:
                 break
@@ -95,7 +99,7 @@ class _RoundBuilder:
                 break
             position += (lane - position) % len(LANE_PATHS)
             command = template.kind, session, seq, ack, template.encode_body(flows)
-            self.passes[position].append((source, queue.popleft(), usual, command))
+            self.passes[position].append((source, queue.popleft(), LANE_PATHS[lane], seq, has_objects, command))
             size_bytes += max(len(flows), len(message)) + constants.FLOW_ROUND_REQUEST_OVERHEAD_BYTES
             if arrival_s < self.first_arrival_s:  # a call of `min` is slower
                 self.first_arrival_s = arrival_s
@@ -158,10 +162,10 @@ class FlowWriteScheduler:
             return False
         timeout_ms = max(1, ceil(1000 * shared.timeout_s(call, uses_client_deadline=True)))
         message = WrappedRequest(call.path, request, request_id, timeout_ms).encode()
-        if (parsed := parse_request(message)) is None:
+        if parse_request(message) is None:
             return False
         source = UnaryWrite(call)
-        source.queue.append((parsed, message, shared.now_s()))
+        source.queue.append((message, shared.now_s()))
         call.on_disconnect = source.queue.clear
         self._add_source(source)
         return True
@@ -277,8 +281,7 @@ class FlowWriteScheduler:
         encoder = ResponseEncoder(outcome.index, shared.leader.status().leader, history)
         results: Any = outcome.result
         members, succeeded = finished.members, finished.counts.copy()
-        for (source, request, (lane, _, seq, _, _, _, _, has_objects), _), result in zip(members, results, strict=True):
-            path = LANE_PATHS[lane]
+        for (source, request, path, seq, has_objects, _), result in zip(members, results, strict=True):
             try:
                 source.respond(seq, path, encoder.encode(path, result, has_objects), self._trailer)
             except RocinanteError as error:
@@ -302,7 +305,7 @@ class FlowWriteScheduler:
 
     def _dissolve(self, failed: _Round, error: RocinanteError) -> None:
         requests: defaultdict[WriteSource, list[QueuedRequest]] = defaultdict(list)
-        for source, request, _, _ in failed.members:
+        for source, request, *_ in failed.members:
             requests[source].append(request)
             if not error.may_have_happened:
                 self._auditor.remove(request)
@@ -326,7 +329,7 @@ class FlowWriteScheduler:
         self, source: WriteSource, request: QueuedRequest, round_error: RocinanteError | None
     ) -> None:
         shared = self._shared
-        _, message, arrival_s = request
+        message, arrival_s = request
         pending = self._auditor.remove(request)
         try:
             wrapped = WrappedRequest.decode(message)

@@ -13,16 +13,15 @@ from typing import NamedTuple
 
 from rocinante import limits
 from rocinante.net.codes import GrpcStatus
-from rocinante.net.http2_frames import FRAME_BYTES_MAX
 from rocinante.net.metadata import Metadata, reason_from_metadata
 from rocinante.net.server_call import for_each_request
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.call import LEADER_METADATA_KEY, TransportCall
 from rocinante.server.api.grpc.flow_writes.messages import wrap_error, wrap_response
-from rocinante.server.api.grpc.flow_writes.requests import UsualRequest, parse_request
+from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX
 
-QueuedRequest = tuple[UsualRequest | None, bytes, float]
-"""A WriteFlowsRequest: its fields if it has the usual form, the message, and its arrival time."""
+QueuedRequest = tuple[bytes, float]
+"""A WriteFlowsRequest and its arrival time."""
 
 
 class ResponseTrailer(NamedTuple):
@@ -135,26 +134,18 @@ class WriteStream(WriteSource):
 
     async def _receive(self, messages: AsyncIterator[bytes]) -> None:
         self.call.send_initial_metadata()
-        self._has_space = has_space = asyncio.Event()
         while await for_each_request(messages, self._enqueue):
-            while self._is_full():
-                has_space.clear()
-                await has_space.wait()
-
-    def _is_full(self) -> bool:
-        if not (queue := self.queue):
-            return False
-        parsed, message, _ = queue[-1]
-        is_large = parsed is None and len(message) > FRAME_BYTES_MAX  # the usual form has a limited size
-        return is_large or len(queue) >= limits.FLOW_STREAM_REQUESTS_MAX
+            while self.queue and _is_full(self.queue):
+                self._has_space = asyncio.Event()
+                await self._has_space.wait()
+            self._has_space = None
 
     def _enqueue(self, message: bytes) -> bool:
-        parsed = parse_request(message)
         if not (self._is_busy or self._unsent):
             self._is_busy = True
             self._schedule(self)
-        self.queue.append((parsed, message, self._now_s()))
-        return self._is_full()
+        self.queue.append((message, self._now_s()))
+        return _is_full(self.queue)
 
     def respond(self, seq: int, path: str, response: bytes, trailer: ResponseTrailer) -> None:
         self.responses.append(wrap_response(seq, path, response, trailer.leader_field))
@@ -182,3 +173,7 @@ class WriteStream(WriteSource):
                 self._wake.set()
         if self._has_space is not None:
             self._has_space.set()
+
+
+def _is_full(queue: deque[QueuedRequest]) -> bool:
+    return len(queue[-1][0]) > INLINE_BYTES_MAX or len(queue) >= limits.FLOW_STREAM_REQUESTS_MAX
