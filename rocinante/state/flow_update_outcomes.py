@@ -77,7 +77,7 @@ class EvaluatedUpdate:
         if rules.options.fields and not rules.is_renewal:
             for (key, value), is_applied in zip(records, effect.applied, strict=True):
                 flow = old[key]
-                if is_applied and flow and (flow.value[_LOW_FLAGS_OFFSET] ^ value[_LOW_FLAGS_OFFSET]) & REVERSED:
+                if is_applied and flow and (flow[2][_LOW_FLAGS_OFFSET] ^ value[_LOW_FLAGS_OFFSET]) & REVERSED:
                     return None
         return None if effect.has_held_deadline else effect
 

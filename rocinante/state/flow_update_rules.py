@@ -19,7 +19,6 @@ from rocinante.flows.value import times_ms
 from rocinante.state.command import new_tuple
 from rocinante.state.flow_decisions import DecisionTimes, find_release_times
 from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions
-from rocinante.tables.flow_rows import StoredFlow
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.reassignments import have_same_backend
 
@@ -28,7 +27,9 @@ _ABSENT: Final = int(ExistenceCondition.ABSENT)
 _PRESENT: Final = int(ExistenceCondition.PRESENT)
 _UNASSIGNED: Final = int(ExistenceCondition.UNASSIGNED)
 _DEADLINE: Final = int(FieldMask.DEADLINE_MS)
-LiveRecords = dict[bytes, StoredFlow | None]
+_LiveRecord = tuple[str, bytes, bytes]
+"""The fields of a `StoredFlow`. A plain tuple is faster to build."""
+LiveRecords = dict[bytes, _LiveRecord | None]
 _NO_DEADLINE: Final = bytes(8)
 # A value starts with its deadline and its update time. Both are big-endian, so their bytes compare like the numbers.
 
@@ -80,7 +81,7 @@ class UpdateRules:
         get = self._tables.get
         now_ms = self.now_ms
         links = self.links
-        live = {}
+        live: LiveRecords = {}
         for key in keys:
             flow = get(key, now_ms, "", links)
             if flow is None and self._has_ipv6 and (mapped := alternate_key(key)):
@@ -104,35 +105,38 @@ class UpdateRules:
         written: dict[bytes, bytes] = {}
         is_explicit: dict[bytes, bool] = {}
         has_held_deadline = False
+        origin, deadline, now = self._origin, self._deadline, self._now
         for position, (key, requested) in enumerate(records):
             old = live[key]
-            if not (self.if_absent if old is None else self._if_present or self._is_replaceable(old.value)):
+            if not (self.if_absent if old is None else self._if_present or self._is_replaceable(old[2])):
                 continue
             value = _date(requested, decisions[position], old, released_ms.get(key, 0)) if decisions else requested
             if not value:
                 continue
             applied[position] = 1
-            if self._deadline:
-                value = self._deadline + value[8:]
-            sets_explicit = bool(sources[position]) and (old is None or self._writes_deadline)
-            if old is not None:
+            if deadline:
+                value = deadline + value[8:]
+            if old is None:
+                is_explicit[key] = sources[position] == 1
+                written[key] = value
+            else:
+                old_origin, old_key, old_value = old
+                sets_explicit = sources[position] == 1 and self._writes_deadline
                 was_explicit = not sets_explicit and (
-                    is_explicit[key] if key in is_explicit else self._is_explicit(old)
+                    is_explicit[key] if key in is_explicit else old_origin == origin and self._is_explicit(old_key)
                 )
-                value = value[:8] + old.value[8:] if self.is_renewal else self._replace(old.value, value)
+                value = value[:8] + old_value[8:] if self.is_renewal else self._replace(old_value, value)
                 if lifetimes is not None:
                     deadline_ms = lifetimes.derive_deadline(
-                        self.options.fields, position, old.value, value, self.now_ms, was_explicit, is_same_backend
+                        self.options.fields, position, old_value, value, self.now_ms, was_explicit, is_same_backend
                     )
                     value = deadline_ms.to_bytes(8) + value[8:]
-                if self._converts_held_deadlines and _NO_DEADLINE < value[:8] <= self._now:
+                if self._converts_held_deadlines and _NO_DEADLINE < value[:8] <= now:
                     has_held_deadline = True
-                    value = self._convert_held_deadline(old, value)
-                sets_explicit = sets_explicit or (was_explicit and value[:8] == old.value[:8])
-            is_explicit[key] = sets_explicit
-            (renewed if self.is_renewal and old is not None and key not in written else written)[key] = value
-            is_past = _NO_DEADLINE < value[:8] <= self._now
-            live[key] = None if is_past else new_tuple(StoredFlow, (self._origin, key, value))
+                    value = self._convert_held_deadline(old_origin, old_value, value)
+                is_explicit[key] = sets_explicit or (was_explicit and value[:8] == old_value[:8])
+                (renewed if self.is_renewal and key not in written else written)[key] = value
+            live[key] = None if now >= value[:8] > _NO_DEADLINE else (origin, key, value)
         has_expired = None in map(live.get, is_explicit)
         fields = bytes(applied), renewed, written, is_explicit, live, has_expired, has_held_deadline
         effect: UpdateEffect = new_tuple(UpdateEffect, fields)
@@ -143,27 +147,27 @@ class UpdateRules:
             return True
         return self.options.if_backend is not None and self.options.if_backend.matches(live)
 
-    def _is_explicit(self, live: StoredFlow) -> bool:
-        store = self._tables.get_store(self._origin, len(live.key)) if live.origin == self._origin else None
-        return store is not None and store.explicit_deadlines.read_one(store.find_one(live.key))
+    def _is_explicit(self, key: bytes) -> bool:
+        store = self._tables.get_store(self._origin, len(key))
+        return store is not None and store.explicit_deadlines.read_one(store.find_one(key))
 
     def _replace(self, old: bytes, new: bytes) -> bytes:
         if new[8:16] <= old[8:16]:  # the new record must be newer, so that reads return it
             new = new[:8] + min(times_ms(old)[1] + 1, U64_MAX).to_bytes(8) + new[16:]
         return merge_value(self.options.fields, old, new) if self.options.fields else new
 
-    def _convert_held_deadline(self, old: StoredFlow, value: bytes) -> bytes:
+    def _convert_held_deadline(self, old_origin: str, old_value: bytes, value: bytes) -> bytes:
         """Converts a kept deadline to the local clock. The record is live only because its origin's clock is held or
         behind, so the write would otherwise end the flow."""
-        if value[:8] != old.value[:8]:
+        if value[:8] != old_value[:8]:
             return value
-        remaining_ms = times_ms(value)[0] - self.links.get_origin_time_ms(old.origin, self.now_ms)
+        remaining_ms = times_ms(value)[0] - self.links.get_origin_time_ms(old_origin, self.now_ms)
         return min(self.now_ms + remaining_ms, U64_MAX).to_bytes(8) + value[8:]
 
 
-def _date(value: bytes, times: DecisionTimes, live: StoredFlow | None, released_ms: int) -> bytes:
+def _date(value: bytes, times: DecisionTimes, live: _LiveRecord | None, released_ms: int) -> bytes:
     """Returns the value of a delayed write with its timestamp, or b"" if the flow was assigned or released later."""
-    latest_ms = times_ms(live.value)[1] if live is not None and unpack_backend(live.value) else released_ms
+    latest_ms = times_ms(live[2])[1] if live is not None and unpack_backend(live[2]) else released_ms
     if latest_ms > times.decided_ms:
         return b""
     stamp_ms = max(times.stamp_ms, min(released_ms + 1, times.decided_ms))

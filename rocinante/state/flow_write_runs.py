@@ -17,8 +17,8 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate, islice, pairwise
-from operator import attrgetter, itemgetter
+from itertools import accumulate, chain, compress, islice, pairwise, repeat, starmap
+from operator import attrgetter, is_, itemgetter
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -363,16 +363,17 @@ def _extend_group(
 
 def _list_writes(values: dict[bytes, bytes], is_explicit: dict[bytes, bool], is_renewal: bool) -> list[_Write]:
     """Returns one write for each layout of the values: the fixed kinds in order of appearance, then the variable."""
-    writes: dict[BatchKind, _Write] = {}
-    for key, value in values.items():
-        kind = _KINDS_BY_WIDTHS.get((len(key), len(value)), _VARIABLE)
-        if (write := writes.get(kind)) is None:
-            write = writes[kind] = _Write(kind, bytearray(), bytearray(), is_renewal)
-        write.records += frame_key_value(key, value) if kind is _VARIABLE else key + value
-        write.sources.append(is_explicit[key])
-    if len(writes) > 1 and _VARIABLE in writes:
-        writes[_VARIABLE] = writes.pop(_VARIABLE)
-    return list(writes.values())
+    widths = zip(map(len, values), map(len, values.values()), strict=True)
+    kinds = list(map(_KINDS_BY_WIDTHS.get, widths, repeat(_VARIABLE)))
+    writes = []
+    for kind in sorted(dict.fromkeys(kinds), key=_VARIABLE.__eq__):
+        is_own = list(map(is_, kinds, repeat(kind)))
+        pairs = compress(values.items(), is_own)
+        records = bytearray().join(starmap(frame_key_value, pairs) if kind is _VARIABLE else chain.from_iterable(pairs))
+        writes.append(
+            _Write(kind, records, bytearray(map(is_explicit.__getitem__, compress(values, is_own))), is_renewal)
+        )
+    return writes
 
 
 def _join(writes: Sequence[_Write]) -> ParsedFlowBatch:

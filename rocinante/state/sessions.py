@@ -124,14 +124,16 @@ class SessionTable:
 
     def cache_outcome(self, session: int, seq: int, outcome: bytes) -> None:
         """Caches the outcome of a command that `begin_command` reported as new."""
-        entry = self._sessions.get(session)
-        if entry is None:
-            return  # The command itself closed the session.
+        if (entry := self._sessions.get(session)) is not None:  # the command itself may have closed the session
+            self._store_outcome((session, seq), entry, outcome)
+
+    def _store_outcome(self, key: tuple[int, int], entry: _SessionEntry, outcome: bytes) -> None:
+        session, seq = key
         if len(outcome) > constants.SESSION_SINGLE_RESULT_BYTES_MAX:
             outcome = encode_outcome(
                 SessionExpired(f"seq {seq} was carried out; its result of {len(outcome)} bytes is too large to be kept")
             )
-        self._outcomes[(session, seq)] = outcome
+        self._outcomes[key] = outcome
         insort(entry.seqs, seq)
         self._cached_bytes += len(outcome) + constants.SESSION_OUTCOME_OVERHEAD_BYTES
         if len(entry.seqs) > limits.SESSION_WINDOW_MAX:
@@ -179,12 +181,12 @@ class SessionTable:
         for (_, session, seq, ack, _), outcome in zip(commands, outcomes, strict=True):
             if session:
                 entry = self._sessions.get(session)
-                if entry is None or seq < entry.floor or seq < ack or (session, seq) in self._outcomes:
+                if entry is None or seq < entry.floor or seq < ack or (key := (session, seq)) in self._outcomes:
                     break
                 self._mark_used(session, entry, now_ms)
                 if ack > entry.floor:
                     self._discard_outcomes_below(session, entry, ack)
-                self.cache_outcome(session, seq, outcome)
+                self._store_outcome(key, entry, outcome)
             cached.append(new_tuple(CommandOutcome, (session, seq, outcome)))
         return cached
 
