@@ -40,8 +40,8 @@ from rocinante.server.datacenter_links.subscriber_registry import (
     SubscriberRegistry,
 )
 from rocinante.server.interfaces import NodeInterface, ObservedPeerStatus, ReadPoint, RemoteLogPosition
-from rocinante.state.command import CommandKind
-from rocinante.state.datacenter_links.commands import encode_incarnation, encode_link_sweep
+from rocinante.state.command import CommandKind, encode_framed_command
+from rocinante.state.datacenter_links.commands import encode_incarnation, encode_link_sweep, encode_replicated_prefixes
 from rocinante.tables import constants as table_constants
 from rocinante.tables.datacenter_links import is_recovery_origin
 
@@ -153,6 +153,17 @@ class LinkManager:
             links=[dataclass_to_message(pb.LinkStatus, view) for view in self._views]
         ).SerializeToString()
         return message
+
+    def encode_setup_commands(self) -> bytes:
+        """Returns the commands that begin the leader's entries until the cluster has an epoch, or b"". A write that
+        preceded them would get no timestamp or tombstone, and lose to older ones of other datacenters."""
+        config = self._config
+        if not config.datacenters or self._node.state.links.tracks_changes:
+            return b""
+        prefixes = encode_replicated_prefixes(config.datacenter, sorted(key.encode() for key in config.links.keys))
+        # The apply thread sets the prefixes first, so a caller that gets b"" finds them in the state.
+        commands = (CommandKind.LINK_KEYS, prefixes), (CommandKind.LINK_EPOCH, self._generate_random_id())
+        return b"".join(encode_framed_command(kind, 0, 0, 0, body) for kind, body in commands)
 
     def conflicts(self) -> KeyConflicts:
         """Returns the recent write conflicts on keys that are replicated between datacenters."""

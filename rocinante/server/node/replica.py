@@ -105,7 +105,7 @@ class Replica:
         send, wake = self.transport.send_frame, self.ingress.wake
 
         self.applied = AppliedIndexTracker(self._state.position.index)
-        self.proposer = Proposer(core, admission, quotas, send, wake, self._encode_timestamp_command, env)
+        self.proposer = Proposer(core, admission, quotas, send, wake, self._encode_entry_prefix, env)
         self.reader = ReadCoordinator(core, admission, self.applied, send, wake, env)
         self.apply_worker = deps.apply_worker(
             self._state,
@@ -323,12 +323,13 @@ class Replica:
         if self._history.id != NO_HISTORY:
             self.membership.on_not_member(peer, index, self.driver.core.log.commit)
 
-    def _encode_timestamp_command(self) -> bytes:
-        """Returns the timestamp command that precedes the commands of each entry, or b"" if no keys are replicated to
-        other datacenters. The timestamp decides which datacenter wrote a key last. Runs on the driver thread."""
-        if not self._state.replicated_prefixes:
+    def _encode_entry_prefix(self) -> bytes:
+        """Returns the commands that begin each entry: the setup of a new cluster's links, and a timestamp if keys are
+        replicated. The timestamp decides which datacenter wrote a key last. Runs on the driver thread."""
+        setup = self.links.encode_setup_commands()
+        if not (setup or self._state.replicated_prefixes):
             return b""
-        return encode_framed_command(
+        return setup + encode_framed_command(
             CommandKind.LINK_TIME, 0, 0, 0, encode_link_time(self._clock.now_ms() + self._state.links.max_skew_ms)
         )
 

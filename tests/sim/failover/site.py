@@ -144,8 +144,8 @@ class Site:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the node accepts requests. A site with an empty disk keeps no tombstones before its first epoch."""
-        return self._host.is_leader and self._host.node.state.links.tracks_changes
+        """Whether the node accepts requests."""
+        return self._host.is_leader and not self._host.node.admission.version_gate_reason
 
     def start(self) -> None:
         for host in self._hosts:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.sim.failover.history import Evidence, Item, ItemKind
 from tests.sim.failover.plan import Disk
-from tests.sim.failover.scenario import run
+from tests.sim.failover.scenario import FailoverScenario, run
 from tests.sim.runner import run_seeds
 
 pytestmark = pytest.mark.slow
@@ -54,6 +54,23 @@ def test_failover_scenarios_keep_invariants() -> None:
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_regression_seed_passes(seed: int) -> None:
     assert not run(seed).failures
+
+
+def test_first_write_of_wiped_site_replaces_older_key() -> None:
+    class Scenario(FailoverScenario):
+        def simulate(self) -> None:
+            wiped, other = self.sites.values()
+            self._start()
+            other.put_key(b"shared/first", 1)
+            wiped.crash()
+            wiped.replace_disk(Disk.EMPTY)
+            wiped.start()
+            self.scheduler.run_until(self.scheduler.now + 10, lambda: wiped.is_ready)
+            wiped.put_key(b"shared/first", 2)
+            self.scheduler.run_until(self.scheduler.now + 20)
+            assert [site.get_keys()[b"shared/first"] for site in (wiped, other)] == [2, 2]
+
+    Scenario(1).run()  # two sites with equal clocks
 
 
 def test_subscriber_logs_that_source_datacenter_is_recovering(caplog: pytest.LogCaptureFixture) -> None:
