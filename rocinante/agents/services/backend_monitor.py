@@ -82,6 +82,8 @@ class BackendMonitor:
         callers = CallerHistory(has_foreign_proxy=state.load_foreign_proxy())
         self.connections = ConnectionReport(self.pool, previous, callers)
         now = ClockReading(time.time(), time.monotonic())
+        if self._has_sessions and not self.has_saved_state:  # a predecessor's state may have been lost
+            state.save_lease_end(int(now.unix_s + constants.LEASE_S_MAX))
         self.leases = LeaseLedger(state.load_lease_end(), state.save_lease_end, now)
         self.status = SharedStatus(
             self.pool, self.connections, self.leases, identity, self.checker.check_reported, self._save, rules

@@ -6,7 +6,8 @@ be revoked, and the agent does not see those requests. The rules are therefore:
 1. It ends before the session's record has less than one TTL left, so no renewal is owed for it, even after a crash.
 2. It is shorter than the time by which a request may follow its lookup (`REQUEST_LEAD_TTLS`), so a connection that is
    opened under it holds its session like any other.
-3. Its end is saved before it is granted. The next process assumes that every backend has leases until then.
+3. Its end is saved before it is granted. The next process assumes that every backend has leases until then, or
+   for `LEASE_S_MAX` if its state directory is empty.
 4. While a backend has leases, the agent neither confirms a state for it nor counts its connections.
 5. Its end is a Unix time, because a proxy compares with that. If the clock is set back, it still ends `LEASE_S_MAX`
    after it was granted, when its cookie expires.

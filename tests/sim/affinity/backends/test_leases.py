@@ -55,9 +55,9 @@ async def start_download(run: Script, user: User, duration_s: float) -> asyncio.
     return download
 
 
-async def crash(run: Script) -> None:
+async def crash(run: Script, *, keeps_state: bool = True) -> None:
     await run.world.apply(run.world.hosts[0].kill)
-    await run.world.apply(run.world.hosts[0].start)
+    await run.world.apply(partial(run.world.hosts[0].start, keeps_state=keeps_state))
 
 
 async def list_unconfirmed(run: Script) -> list[str]:
@@ -66,11 +66,12 @@ async def list_unconfirmed(run: Script) -> list[str]:
     return list(service.unconfirmed)
 
 
-def check_disable(*, crashes: bool) -> None:
+@pytest.mark.parametrize(("crashes", "keeps_state"), [(False, True), (True, True), (True, False)])
+def test_disable_waits_for_lease(crashes: bool, keeps_state: bool) -> None:
     async def script(run: Script) -> None:
         user, lease = await take_lease(run)
         if crashes:
-            await crash(run)
+            await crash(run, keeps_state=keeps_state)
         operator = Operator(run.world, run.oracle, run.world.sites[0], lease.server)
         assert await operator.close(BackendState.DISABLED)
         waiting = run.world.spawn(operator.wait_until_safe(8.0))
@@ -83,14 +84,6 @@ def check_disable(*, crashes: bool) -> None:
         assert user.server is not lease.server
 
     Script(PLAN, script, users=0).run()
-
-
-def test_disable_waits_for_lease() -> None:
-    check_disable(crashes=False)
-
-
-def test_disable_waits_for_lease_of_crashed_agent() -> None:
-    check_disable(crashes=True)
 
 
 def test_disable_does_not_wait_for_lease_of_other_backend() -> None:

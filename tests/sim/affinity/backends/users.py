@@ -39,7 +39,6 @@ _LEASE_HEADERS: Final = {b"x-affinity-lease-key": b"0" * 32, b"x-affinity-config
 class Lease(NamedTuple):
     host: ProxyHost
     server: Server
-    requested_s: float
     granted_s: float
     """The time of the response. An agent may hold a request for seconds, until it has a verdict."""
     end_s: float
@@ -126,7 +125,7 @@ class User:
                 await self._receive_response(host, named, headers.get("X-Affinity-Cookie", ""))
                 if value := headers.get("X-Affinity-Lease"):
                     end_s = int(value.split(".")[2]) + 1 - EPOCH_NS / 1e9
-                    self.lease = Lease(host, named, requested_s, world.scheduler.now, end_s)
+                    self.lease = Lease(host, named, world.scheduler.now, end_s)
                 break
             if condition is Condition.UNREACHABLE:
                 await asyncio.sleep(_CONNECT_TIMEOUT_S)
@@ -139,9 +138,6 @@ class User:
         """Returns the lease with which the proxy reaches a backend now."""
         lease = self.lease
         if lease is None or lease.host is not self.host or self._world.scheduler.now >= lease.end_s:
-            return None
-        if lease.host.memory_since_s > lease.requested_s:
-            self._world.scheduler.count("limit: lease of an agent that has lost its saved state")
             return None
         is_reachable = self._world.get_condition(lease.host, lease.server) in (Condition.HEALTHY, Condition.UNHEALTHY)
         return lease if is_reachable else None

@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 from rocinante.agents.affinity.service import SessionService
-from rocinante.agents.services.saved_state import StateDatabase
+from rocinante.agents.services.saved_state import SavedBackends, StateDatabase
 from rocinante.backends.policy import choose_backend
 from rocinante.backends.verdicts import CheckGroup, ServiceVerdict
 from rocinante.backends.votes import Vote
@@ -142,6 +142,7 @@ async def test_member_of_a_large_group_skips_repetitions_unless_a_backend_is_dra
 
 @on_event_loop
 async def test_member_of_a_large_group_confirms_a_drain_with_its_first_count(world):
+    world.state.save_backends(SavedBackends({}, []))  # a first start would wait for leases
     async with world.run(A, B) as monitor:
         group = world.publisher.publish.call_args.kwargs["check_group"]
         verdict = ServiceVerdict(groups={group: CheckGroup({1}, 2)})
