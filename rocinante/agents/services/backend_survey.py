@@ -35,7 +35,10 @@ async def survey_services(configs: Iterable[ServiceConfig]) -> list[ServiceSurve
 async def _survey_service(config: ServiceConfig, resolver: HostResolver, slots: asyncio.Semaphore) -> ServiceSurvey:
     discovery = BackendDiscovery(resolver, {})
     listed = (await discovery.resolve_backends(config)).listed
-    trust = await TrustLoader(config.name).load(config.check or TCP_CHECK)
+    loader = TrustLoader(config.name)
+    trust = await loader.load(config.check or TCP_CHECK)
+    if loader.problem:  # an unverified check would pass for any certificate
+        return ServiceSurvey(config, [], discovery.errors | dict.fromkeys(map(str, listed), loader.problem))
 
     async def check(backend: Backend) -> CheckResult:
         async with slots:

@@ -8,7 +8,9 @@ import socket
 import pytest
 
 from rocinante.cli.main import run
+from tests.support.ca import CertificateAuthority
 from tests.support.ports import free_port
+from tests.support.protocol_backends import WebBackend
 
 TCP = {"protocol": "tcp", "listen": "192.0.2.1:1883"}
 UDP = {"protocol": "udp", "listen": "192.0.2.1:514"}
@@ -53,6 +55,19 @@ def test_service_whose_check_fails_everywhere_exits_with_4(check, port):
     status, output = check(service)
     assert status == 4
     assert output == f"app: 0 of 1 backends are reachable\n  127.0.0.1:{port}: no response within 0.2 s\n"
+
+
+def test_backend_is_not_reachable_without_the_ca(check, tmp_path, request):
+    ca = CertificateAuthority(tmp_path / "ca")
+    backend = WebBackend(tls=ca.files("app.test"))
+    request.addfinalizer(backend.stop)
+    tls = {"ca": str(ca.path), "serverName": "app.test"}
+    service = {"cookie": "sid", "protocol": "https", "tls": tls, "backends": [backend.address]}
+    assert check(service)[0] == 0
+    ca.path.unlink()
+    status, output = check(service)
+    assert status == 4
+    assert "cannot use tls.ca (no such file or directory)" in output
 
 
 def test_invalid_file_exits_with_2(check):
