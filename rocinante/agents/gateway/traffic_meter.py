@@ -110,8 +110,11 @@ class NftablesTrafficMeter:
             answered = {key for key in responses[name] if _get_protocol(key) == socket.IPPROTO_UDP}
             sets = requests[name], responses[name], received[name] | answered, delivered[name]
             new = opened[name] | accepted[name]
-            previous = self._previous.get(name) or _Window(sets, sets, set())
-            lasting = tuple(keys - new - previous.new for keys in sets)
+            previous = self._previous.get(name) or _Window([set()] * len(sets), [set()] * len(sets), set())
+            lasting = tuple(
+                {key for key in keys - new - previous.new if key in earlier or _get_protocol(key) != socket.IPPROTO_UDP}
+                for keys, earlier in zip(sets, previous.sets, strict=True)
+            )
             current[name] = _Window(sets, lasting, new)
             new_counts = len(opened[name]), len(opened[name] & received[name])
             *counts, variance = _count_keys(sets, previous.sets)

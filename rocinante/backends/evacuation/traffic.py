@@ -7,8 +7,9 @@ Each direction of a connection passes one balancer, so the balancers' counts can
 every connection is active in every second. Each balancer reports that variance, and only a shortfall that it cannot
 explain is a fault. With 500 steadily active connections, 16 that stop are a fault.
 
-Short connections vary the most, and many faults spare them, because they do not move. The *lasting* ones, which are all
-but the TCP connections of the last two windows, are therefore also compared on their own.
+Short connections vary the most, and many faults spare them, because they do not move. The *lasting* ones are therefore
+also compared on their own: the TCP connections that are older than two windows, and the UDP flows that were active in
+the previous one too.
 
 Connections that are rarely active hide in any variance, and so does a path that drops only large packets. Both show as
 *stalled* connections, of which healthy traffic has hardly any."""

@@ -83,3 +83,18 @@ def test_both_directions_have_the_same_sample(stack):
         stack, "dns", exchange, lambda traffic: 50 < traffic.requests == traffic.responses == traffic.received < 150
     )
     wait_for(stack, "db", exchange, lambda traffic: traffic == Traffic(routed=1))
+
+
+def test_udp_flow_is_lasting_from_its_second_window(stack):
+    server, *clients = (stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in range(21))
+    server.bind(("127.0.0.2", 80))
+
+    def run_two_windows():
+        stack.meter.start(PLAN, {"db": 1, "dns": 1})
+        for active in clients[:10], clients:
+            stack.meter.read()
+            for client in active:
+                client.sendto(b".", ("127.0.0.2", 80))
+                server.sendto(*server.recvfrom(1))
+
+    wait_for(stack, "dns", run_two_windows, lambda traffic: (traffic.received, traffic.lasting_received) == (20, 10))
