@@ -153,6 +153,8 @@ def test_watch_from_before_restore_fails(scenario: RestoreScenario) -> None:
         )
         first = next(iter(watch(flow_pb2.WatchFlowsRequest(from_index=scenario.index), timeout=30)))
     assert first.state == flow_pb2.WatchFlowsResponse.FELL_BEHIND
+    with urllib.request.urlopen(f"{cluster.url(1)}/v1/events?from_index={scenario.index}", timeout=30) as events:
+        assert b"event: fell-behind" in events.read(1000)
 
 
 def test_offline_backup_recovers_from_quorum_loss(scenario: RestoreScenario) -> None:
