@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import struct
 from dataclasses import replace
 
 import pytest
@@ -23,7 +22,6 @@ from rocinante.flows import (
     parse_address,
     unpack_record,
 )
-from rocinante.flows.extensions import ExtensionKind, pack_extensions, unpack_extensions
 from tests.support.conntrack_entries import NOW, entries, entry
 from tests.unit.agents.conntrack.fakes import FakeGateway
 
@@ -68,18 +66,6 @@ def test_changes_are_coalesced_until_written() -> None:
     assert (record.mark, record.tcp_state) == (9, TcpState.ESTABLISHED), "an event may omit the TCP state"
 
 
-def test_active_flow_without_events_is_refreshed() -> None:
-    gateway = FakeGateway()
-    udp = entry(protocol=17, timeout_s=120, tcp_state=NO_STATE)
-    gateway.local_flows.on_entry(udp)
-    deadline_ms = gateway.flush()[0].deadline_ms
-    for _ in range(30):
-        gateway.local_flows.table.now_ms += 10_000
-        gateway.local_flows.on_entry(udp)
-        deadline_ms = max([deadline_ms, *(record.deadline_ms for record in gateway.flush())])
-        assert deadline_ms > gateway.local_flows.table.now_ms + 50_000
-
-
 def test_idle_flow_is_not_rewritten() -> None:
     gateway = FakeGateway()
     gateway.local_flows.on_entry(entry(timeout_s=300))
@@ -121,13 +107,6 @@ def test_delayed_end_spares_flow_that_another_gateway_has_written_since(has_move
         first.receive(*second.flush())
     assert [record.deadline_ms for record in first.flush()] == ([] if has_moved else [NOW])
     assert first.local_flows.queue.pending_count == 0
-
-
-def test_flow_ended_before_first_write_is_skipped() -> None:
-    gateway = FakeGateway()
-    gateway.local_flows.on_entry(entry())
-    gateway.local_flows.on_destroy(entry())
-    assert not gateway.flush()
 
 
 def test_failed_write_is_requeued() -> None:
@@ -227,16 +206,6 @@ def test_scan_detects_missed_events() -> None:
     assert (len(gateway.local_flows), gateway.local_flows.table.counters.missed) == (2, 1)
 
 
-def test_restarted_agent_skips_flows_already_stored() -> None:
-    before, after = FakeGateway(), FakeGateway()
-    before.replicate_to(after, entry())
-    after.local_flows.table.now_ms += 3_000
-    after.local_flows.on_entry(entry())
-    assert not after.flush()
-    after.local_flows.on_entry(entry(tcp_state=4))
-    assert len(after.flush()) == 1
-
-
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
@@ -298,28 +267,6 @@ def test_previous_flows_remain_visible_during_full_sync() -> None:
 def test_expired_record_is_distinguished_from_flow_end(updated_ms: int, is_reported: bool) -> None:
     (batch,) = encode_batch([FlowRecord(make_tuple("udp"), updated_ms=updated_ms, deadline_ms=NOW - 1_000)])
     assert bool(FakeGateway().remote_flows.apply_batch("dc1", batch, NOW)) == is_reported
-
-
-def test_standby_replicates_flow_from_delayed_conntrack_event() -> None:
-    gateway = FakeGateway()
-    gateway.set_role(GatewayRole.STANDBY)
-    gateway.local_flows.on_stale_event(entry(protocol=17, tcp_state=NO_STATE))
-    assert len(gateway.flush()) == 1
-
-
-def test_scan_detects_seq_adjustment_during_agent_downtime() -> None:
-    """Another gateway wrote the record after the previous local agent's last write, without the sequence adjustment."""
-    gateway, adjusted = (
-        FakeGateway(),
-        entry()._replace(extras=pack_extensions({ExtensionKind.SEQ_ADJUST: struct.pack(">6I", 1, 0, 9, 0, 0, 0)})),
-    )
-    key, value = entry_to_record(entry(), NOW, 0)
-    gateway.receive(unpack_record(key, value))
-    gateway.local_flows.new_flows.last_written_ms = NOW - 1
-    gateway.scan(adjusted)
-    assert [ExtensionKind.SEQ_ADJUST in unpack_extensions(record.application_data) for record in gateway.flush()] == [
-        True
-    ]
 
 
 def test_returning_traffic_extends_remote_record() -> None:

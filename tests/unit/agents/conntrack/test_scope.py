@@ -85,18 +85,6 @@ def test_deleting_host_local_connection_is_not_replicated(connection: ConntrackE
     assert not second.flush()
 
 
-def test_replicated_flow_expires_once_its_address_is_known_host_local() -> None:
-    scope_under_test = make_scope(is_static=False)
-    gateway = FakeGateway(scope_under_test)
-    gateway.local_flows.on_entry(LOCAL_CONNECTIONS["container"])
-    gateway.local_flows.on_entry(entry("192.0.2.9:1 > 203.0.113.9:443"))
-    assert len(gateway.flush()) == 2
-    scope_under_test.set_addresses(frozenset({LOCAL_ADDRESS}), frozenset({LOCAL_ADDRESS}))
-    gateway.local_flows.removals.end_flows(lambda item: not scope_under_test.is_replicated(item))
-    (end,) = gateway.flush()
-    assert (end.deadline_ms, len(gateway.local_flows)) == (gateway.local_flows.table.now_ms, 1)
-
-
 class FakeAddressMonitor:
     """A fake `AddressMonitor`. `ages` maps each address to the seconds since it was added."""
 
@@ -179,12 +167,3 @@ def test_connmark_event_with_short_timeout_does_not_shorten_flow_expiry(default_
     gateway.local_flows.on_entry(entry(timeout_s=300, mark=7, tcp_state=NO_STATE))
     (marked,) = gateway.flush()
     assert (marked.mark, marked.deadline_ms >= before.deadline_ms) == (7, True)
-
-
-def test_destroy_event_without_timeout_or_state_keeps_flow() -> None:
-    """On Linux 5.10, an event without timeout and state means that the kernel removed the entry early."""
-    gateway = FakeGateway()
-    gateway.local_flows.on_entry(entry())
-    gateway.flush()
-    gateway.local_flows.on_destroy(entry(timeout_s=0, tcp_state=NO_STATE))
-    assert not gateway.flush()

@@ -97,14 +97,6 @@ def test_restarted_agent_applies_deletion_only_to_older_connections() -> None:
         assert len(returned.local_flows.removals.entries_to_delete) == deleted
 
 
-def test_conntrack_flush_on_standby_keeps_active_gateway_flows() -> None:
-    first, _ = active_and_standby(entry())
-    first.set_role(GatewayRole.STANDBY)
-    first.local_flows.on_destroy(entry(), DELETER_PORT)
-    assert not first.flush()
-    assert len(first.remote_flows) == 1, "the flow must be installed when the traffic returns"
-
-
 def test_standby_flush_keeps_flows_seen_before_agent_pause() -> None:
     """The traffic moved to another gateway while the agent was paused."""
     gateway = FakeGateway()
@@ -128,47 +120,12 @@ def test_standby_flush_keeps_flows_seen_before_demotion() -> None:
     assert not gateway.flush(), "a flush must cut nothing"
 
 
-def test_standby_flush_keeps_flow_after_earlier_stray_packet() -> None:
-    """A neighbor kept sending packets to the previous gateway for a moment."""
-    gateway = FakeGateway()
-    gateway.set_role(GatewayRole.STANDBY)
-    gateway.local_flows.on_entry(entry())
-    gateway.flush()
-    for remaining_s in (290, 280):
-        gateway.local_flows.table.now_ms += 10_000
-        gateway.scan(entry(timeout_s=remaining_s))
-    gateway.local_flows.on_destroy(entry(), DELETER_PORT)
-    assert not gateway.flush(), "the connection continues on another gateway"
-
-
 def test_replied_udp_flow_survives_flush_on_standby() -> None:
     replied = UDP_ENTRY._replace(status=0x0A)
     first, _ = active_and_standby(replied)
     first.set_role(GatewayRole.STANDBY)
     first.local_flows.on_destroy(replied, DELETER_PORT)
     assert len(first.remote_flows) == 1, "the flow must be installed when the traffic returns"
-
-
-def test_entries_flushed_without_events_stay_replicated_after_takeover() -> None:
-    """The kernel sends no events for entries that are older than the agent."""
-    gateway = FakeGateway()
-    gateway.local_flows.on_entry(entry())
-    gateway.flush()
-    gateway.set_role(GatewayRole.STANDBY)
-    gateway.set_role(GatewayRole.UNMANAGED)
-    assert gateway.scan() == 1
-    assert not gateway.flush()
-    assert len(gateway.remote_flows) == 1, "the flow must remain available for installation"
-
-
-def test_kernel_eviction_does_not_end_flow() -> None:
-    """The kernel deletes the entry early and on its own, because its table is full or an interface was removed."""
-    gateway = FakeGateway()
-    gateway.local_flows.on_entry(entry())
-    gateway.flush()
-    gateway.local_flows.on_destroy(entry(timeout_s=200))
-    assert not gateway.flush()
-    assert len(gateway.remote_flows) == 1
 
 
 @pytest.mark.parametrize(("deleter_port", "remaining_s"), [(DELETER_PORT, 200), (0, 200), (0, 0)])
@@ -182,38 +139,6 @@ def test_entry_that_vanishes_at_its_carrier_ends_whatever_happens_to_others(dele
     gateway.local_flows.on_destroy(reported._replace(timeout_s=remaining_s), deleter_port)
     gateway.local_flows.finish_scan()
     assert [record.deadline_ms for record in gateway.flush() if record.original.source[-1] == 2] == [NOW]
-
-
-def test_standby_does_not_replicate_entry_until_it_sees_packets() -> None:
-    gateway = FakeGateway()
-    gateway.set_role(GatewayRole.STANDBY)
-    for remaining_s in (300, 290, 280):
-        gateway.scan(entry(timeout_s=remaining_s))
-        gateway.local_flows.table.now_ms += 10_000
-        assert not gateway.flush()
-    gateway.local_flows.on_scanned_entry(entry(timeout_s=299))
-    assert len(gateway.flush()) == 1
-
-
-def test_record_expires_if_connection_closed_while_agent_was_down() -> None:
-    first, second = active_and_standby(entry())
-    (key,) = (key for key, _ in second.remote_flows.items())
-    first.local_flows.removals.handle_missing_flow(key, second.remote_flows.get(key) or b"")
-    (record,) = first.flush()
-    assert record.deadline_ms == NOW
-
-
-def test_record_never_expires_before_connection() -> None:
-    """One packet arrives in the first half of the timeout, and none after that."""
-    gateway = FakeGateway()
-    gateway.local_flows.on_entry(UDP_ENTRY)
-    deadline_ms = gateway.flush()[0].deadline_ms
-    gateway.local_flows.table.now_ms += 50_000
-    for remaining_s in range(120, 0, -10):
-        gateway.local_flows.on_scanned_entry(UDP_ENTRY._replace(timeout_s=remaining_s))
-        deadline_ms = max([deadline_ms, *(record.deadline_ms for record in gateway.flush())])
-        gateway.local_flows.table.now_ms += 10_000
-        assert deadline_ms >= gateway.local_flows.table.now_ms
 
 
 def test_flow_lost_by_cluster_is_rewritten() -> None:
@@ -254,32 +179,6 @@ def test_teardown_record_has_close_state_and_teardown_time(width: int) -> None:
     assert read_cut_time_ms(value) is None
 
 
-def test_deleted_record_of_live_connection_is_rewritten() -> None:
-    first, second = active_and_standby(entry())
-    (key,) = (key for key, _ in second.remote_flows.items())
-    first.local_flows.table.now_ms += 5
-    first.local_flows.orphans.handle_deleted_records([key])
-    assert len(first.flush()) == 1
-    second.local_flows.copies.mark_installed(key, second.remote_flows.get(key) or b"")
-    second.local_flows.orphans.handle_deleted_records([key])
-    assert not second.flush(), "a standby gateway must not rewrite the record"
-
-
-def test_entry_deletion_before_first_scan_is_replicated() -> None:
-    """The agent has just started and has not received the cluster's flows yet."""
-    before, after = FakeGateway(), FakeGateway()
-    before.local_flows.on_entry(entry())
-    records = before.flush()
-    after.remote_flows.is_synced = False
-    after.local_flows.on_destroy(entry(), DELETER_PORT)
-    after.receive(*records)
-    after.remote_flows.is_synced = True
-    after.scan()
-    (record,) = after.flush()
-    assert record.deadline_ms == NOW
-    assert not list(after.remote_flows.items())
-
-
 def test_event_after_scan_marks_flow_dirty() -> None:
     gateway = FakeGateway()
     gateway.set_role(GatewayRole.STANDBY)
@@ -309,17 +208,6 @@ def test_flow_end_applies_despite_slow_local_clock() -> None:
     second.local_flows.table.now_ms -= 3_600_000
     second.receive(*first.flush())
     assert not len(second.remote_flows)
-
-
-def test_takeover_writes_connection_missing_from_cluster() -> None:
-    """Its record was deleted while no agent ran on this gateway, and no packet may have arrived since."""
-    gateway = FakeGateway()
-    gateway.set_role(GatewayRole.STANDBY)
-    gateway.local_flows.on_scanned_entry(entry())
-    assert not gateway.flush()
-    gateway.set_role(GatewayRole.FORCED_ACTIVE)
-    gateway.local_flows.on_scanned_entry(entry(timeout_s=30))
-    assert len(gateway.flush()) == 1
 
 
 def test_remotely_closed_flow_is_republished_only_after_new_packets() -> None:

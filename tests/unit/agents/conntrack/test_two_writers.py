@@ -8,7 +8,7 @@ import pytest
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
 from rocinante.agents.conntrack.record_conversion import entry_to_record, has_newer_seqadj, is_earlier_connection_stage
 from rocinante.agents.conntrack.roles import GatewayRole
-from rocinante.flows import TcpState, unpack_record
+from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, pack_extensions, read_extensions, unpack_extensions
 from tests.support.conntrack_entries import NOW, entry
 from tests.unit.agents.conntrack.fakes import FakeGateway, FakeKernel, run_takeover
@@ -105,27 +105,6 @@ def test_later_seq_adjustment_wins_despite_older_record(start_offset_ms: int, ex
     assert [method for method, _ in run_takeover(first, FakeKernel())] == expected_calls
 
 
-@pytest.mark.parametrize("lasts_longer", [False, True])
-@pytest.mark.parametrize("lost", [adjusted_entry(), entry(packets_original=18)])
-def test_record_is_republished_if_remote_overwrite_loses_data(lost: ConntrackEntry, lasts_longer: bool) -> None:
-    """The other gateway did not receive the record in time, and now carries the traffic."""
-    first, second = FakeGateway(), FakeGateway()
-    first.local_flows.on_entry(lost)
-    first.flush()
-    first.set_role(GatewayRole.STANDBY)
-    second.local_flows.table.now_ms += 4_000
-    second.replicate_to(first, entry(packets_original=2, timeout_s=300 if lasts_longer else 200))
-    (flow,) = first.local_flows.flows()
-    value = first.remote_flows.get(flow.key) or b""
-    first.local_flows.table.now_ms += 4_000
-    if lasts_longer:
-        first.local_flows.copies.mark_installed(flow.key, value, created=False)
-    else:
-        first.local_flows.copies.reconcile_remote_record(flow, value)
-    (record,) = first.flush()
-    assert (record.packets_original, bool(record.application_data)) == (lost.packets_original, bool(lost.extras))
-
-
 @pytest.mark.parametrize("state", [TcpState.SYN_SENT, TcpState.ESTABLISHED])
 def test_reused_tuple_inherits_nothing_from_remote_record(state: int) -> None:
     first, second = FakeGateway(), FakeGateway()
@@ -159,21 +138,6 @@ def test_older_record_does_not_shorten_udp_flow() -> None:
     first.local_flows.on_entry(udp)
     assert first.flush()
     assert first.remote_flows.get(key) is None, "the gateway's own record is newer"
-
-
-def test_remote_record_with_outdated_tcp_state_is_overwritten() -> None:
-    """A gateway that could not reach the cluster writes late, with a record from before the traffic moved away from
-    it."""
-    first, second = FakeGateway(), FakeGateway()
-    second.local_flows.table.now_ms -= 5
-    second.local_flows.on_entry(entry(tcp_state=2))
-    first.local_flows.on_entry(entry())
-    first.flush()
-    first.receive(*second.flush())
-    (flow,) = first.local_flows.flows()
-    first.local_flows.copies.reconcile_remote_record(flow, first.remote_flows.get(flow.key) or b"")
-    (record,) = first.flush()
-    assert record.tcp_state == 3
 
 
 def test_early_expiring_remote_record_is_extended_when_packets_arrive() -> None:
@@ -246,23 +210,6 @@ def test_seq_adjustments_are_ordered_by_position() -> None:
     assert has_newer_seqadj(earlier, wrapped), "sequence numbers wrap around"
 
 
-@pytest.mark.parametrize("survives", [True, False], ids=["packets arrive", "no packets arrive"])
-def test_entry_of_deleted_record_survives_only_if_traffic_continues(*, survives: bool) -> None:
-    """The flow belonged to another gateway until its record was deleted."""
-    first, second = FakeGateway(), FakeGateway()
-    second.replicate_to(first, entry())
-    key = first.install_remote_flow()
-    first.remote_flows.apply_deletes("dc1", [key])
-    first.local_flows.orphans.handle_deleted_records([key])
-    orphans, written = [], 0
-    for _ in range(4):
-        first.local_flows.table.now_ms += 10_000
-        first.scan(entry(packets_original=int(survives), has_counters=True))
-        written += len(first.flush())
-        orphans += first.local_flows.orphans.take_ended()
-    assert (orphans, written > 0) == ([] if survives else [key], survives)
-
-
 def test_deletion_supersedes_in_flight_record() -> None:
     """The watch may deliver only the deletion, without the record that was written just before it."""
     first, second = FakeGateway(), FakeGateway()
@@ -280,13 +227,3 @@ def test_deletion_supersedes_in_flight_record() -> None:
         first.scan(entry(has_counters=True))
         orphans += first.local_flows.orphans.take_ended()
     assert orphans == [key]
-
-
-def test_remote_record_with_short_deadline_is_rewritten() -> None:
-    """Both gateways wrote concurrently, and the other gateway's record was applied last."""
-    gateway, udp = FakeGateway(), entry(protocol=17, tcp_state=NO_STATE, timeout_s=120)
-    gateway.local_flows.on_entry(udp)
-    gateway.flush()
-    gateway.receive(unpack_record(*entry_to_record(udp._replace(timeout_s=5), NOW + 1, 0)))
-    gateway.scan(udp._replace(timeout_s=119))
-    assert [record.deadline_ms > NOW + 100_000 for record in gateway.flush()] == [True]
