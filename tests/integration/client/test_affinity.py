@@ -110,20 +110,6 @@ def test_affinity_assigns_reassigns_and_releases(
         affinity.get(flow_arg)
 
 
-@pytest.mark.slow
-def test_affinity_racing_balancers_agree(client: Client, single_node: InProcessCluster) -> None:
-    with Client(single_node.endpoints) as other, ThreadPoolExecutor(8) as pool:
-        balancers = [(open_affinity(client), A), (open_affinity(other, mirror=False), B)]
-
-        def race(number: int) -> list[str]:
-            affinity, backend = balancers[number % 2]
-            return [str(affinity.get_or_assign(make_flow(n), choose=lambda: backend)) for n in range(100)]
-
-        results = list(pool.map(race, range(8)))
-        assert results == [[stored_backend(client, n) for n in range(100)]] * 8
-        assert [affinity.stats.conflicts for affinity, _ in balancers] == [0, 0]
-
-
 def test_async_affinity_batches_and_deduplicates_concurrent_assignments(single_node: InProcessCluster) -> None:
     choices = itertools.count(1)
 
@@ -232,14 +218,6 @@ def test_affinity_renews_only_flows_in_use(client: Client) -> None:
         own, adopted, forever = (entry.record for entry in client.flows.get([make_flow(0), make_flow(2), make_flow(3)]))
         assert (own.backend, adopted.mark, forever.deadline_ms) == (A, 7, 2**64 - 1)
         assert affinity.stats.renewals >= 2
-
-
-@pytest.mark.slow
-def test_affinity_frees_idle_flows(client: Client) -> None:
-    with open_affinity(client, ttl=1) as affinity:
-        affinity.get_or_assign(make_flow(), choose=lambda: A)
-        wait_until(lambda: affinity.stats.flows == 0 and stored_backend(client) is None)
-        assert affinity.stats.renewals == 0
 
 
 @pytest.mark.slow

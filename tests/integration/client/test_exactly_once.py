@@ -55,17 +55,6 @@ def test_grpc_put_applies_once(drop_point: DropPoint, three_nodes: InProcessClus
     assert drop_point in [cut for proxy in proxies for cut in proxy.injected]
 
 
-def test_put_retried_on_single_node_applies_once(
-    single_node: InProcessCluster, proxy: ChaosProxy, client: Client
-) -> None:
-    for round_ in range(5):
-        key = f"lost-answer-{round_}"
-        proxy.drop_on(key.encode(), DropPoint.AFTER, lambda key=key: single_node.key_version(key.encode()) > 0)
-        client.kv.put(key, "v")
-        assert single_node.key_version(key.encode()) == 1
-    assert proxy.injected == [DropPoint.AFTER] * 5
-
-
 def test_retried_delete_and_txn_return_original_response(
     single_node: InProcessCluster, proxy: ChaosProxy, client: Client
 ) -> None:

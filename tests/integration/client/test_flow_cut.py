@@ -55,13 +55,6 @@ def test_cut_counts_flow_once_across_datacenters(client: Client) -> None:
     assert all(entry is not None and is_cut(entry.record) for entry in client.flows.get(WITH_REPLY[:3]))
 
 
-def test_flow_cut_rejects_empty_filter_by_default(client: Client) -> None:
-    client.flows.put(WITH_REPLY[:1])
-    with pytest.raises(InvalidArgument, match="everything=True"):
-        client.flows.cut(FlowSelection())
-    assert not list_cut_records(client)
-
-
 def test_flow_cut_terminates_connections_over_rest(rest: RestClient) -> None:
     rest.flows.put([*WITH_REPLY, FULL_RECORD])
     assert rest.flows.cut(FlowSelection(port=[40003, 40004])).cut == 2

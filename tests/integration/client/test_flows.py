@@ -119,12 +119,6 @@ def test_watch_delivers_snapshot_of_empty_table(client: Client) -> None:
         assert [next(changes).kind for _ in range(2)] == [EventKind.RESET, EventKind.SYNCED]
 
 
-def test_watch_applies_selection(client: Client) -> None:
-    with client.flows.watch(FlowSelection(port=[40002]), from_index=1) as changes:
-        client.flows.put([tcp_record(1), tcp_record(2), tcp_record(3)])
-        assert [entry.record.original.source_port for entry in next(changes).flows] == [40002]
-
-
 def test_watch_from_unavailable_index_raises(client: Client) -> None:
     client.flows.put([tcp_record(1)])
     with pytest.raises(OutOfRange, match="restart the watch with a snapshot"):

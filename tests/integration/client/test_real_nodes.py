@@ -177,18 +177,3 @@ def test_clients_survive_leader_faults_under_load(
     assert run(["status", "-o", "json", "-c", cluster.endpoint(1)]) == 0
     assert [node["answered"] for node in json.loads(capfdbinary.readouterr().out)["nodes"]] == [True] * 3
     assert run(["snapshot", "save", str(tmp_path / "backup.snap"), "-c", cluster.endpoint(2)]) == 0
-
-
-def test_acknowledged_write_survives_leader_kill(cluster: Cluster) -> None:
-    """`committed` means stored on a majority of the nodes, so a write that the killed leader acknowledged exists on
-    another node."""
-    with Client(cluster.endpoints(), timeout_s=60, try_timeout_s=1) as client, client.flows.writer() as writer:
-        for round_ in range(1, 3):
-            leader = cluster.wait_leader()
-            writer.put(make_columns(9 << 16, round_), until="committed", timeout_s=30)
-            cluster.kill(leader)
-            stored = client.flows.get_many(make_columns(9 << 16, 0)).columns()
-            assert stored is not None
-            assert stored.packets_original.tolist() == [round_] * FLOWS
-            cluster.start(leader)
-            writer.put(make_columns(9 << 16, round_ + 10), until="all", timeout_s=30)

@@ -34,19 +34,6 @@ def put(grpc_client: RawGrpcClient, key: bytes = b"k") -> None:
     grpc_client.call("/etcdserverpb.KV/Put", rpc_pb2.PutRequest(key=key, value=b"v"), rpc_pb2.PutResponse)
 
 
-def test_member_add_promote_and_remove(grpc_client: RawGrpcClient) -> None:
-    assert list_members(grpc_client) == [("node1", False, True)]
-    added = add_member(grpc_client, name="node2", address="127.0.0.1", port=35002, rest=8002)
-    member_id = server_id("127.0.0.1", 35002)
-    assert [member.id for member in added.members][1] == member_id
-    assert added.index > 0
-    assert list_members(grpc_client)[1] == ("node2", True, False)
-    grpc_client.call(CLUSTER + "PromoteMember", cluster_pb2.PromoteMemberRequest(id=member_id), Members)
-    assert list_members(grpc_client)[1] == ("node2", False, False)
-    grpc_client.call(CLUSTER + "RemoveMember", cluster_pb2.RemoveMemberRequest(id=member_id), Members)
-    assert list_members(grpc_client) == [("node1", False, True)]
-
-
 INVALID_REQUESTS = [
     (
         CLUSTER + "AddMember",

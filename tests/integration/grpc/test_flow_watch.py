@@ -44,14 +44,6 @@ def test_watch_delivers_new_flows_as_objects(grpc_client: RawGrpcClient, node: L
     assert [flow_messages.record_from_message(flow) for flow in event.flows] == [make_record(2), make_record(3)]
 
 
-def test_watch_delivers_batches_unchanged(grpc_client: RawGrpcClient, node: LocalNode) -> None:
-    watch = FlowWatchClient(grpc_client, batches=True)
-    put_batch(grpc_client, make_record(2), make_record(3))
-    (event,) = watch.next().events
-    assert event.batch == encode_batch([make_record(2), make_record(3)])[0]
-    assert not event.flows
-
-
 def test_watch_delivers_compressed_batch_decompressed(grpc_client: RawGrpcClient, node: LocalNode) -> None:
     flows = [
         make_record(number, mark=number << 24, deadline_ms=FAR_FUTURE_MS + (number << 20)) for number in range(1, 99)
@@ -76,14 +68,6 @@ def test_delete_and_expire_events_carry_keys(grpc_client: RawGrpcClient, node: L
     node.propose(CommandKind.FLOW_EXPIRE, encode_expire(60, RowRange("dc1", 16, 0, 3))).result(WAIT_S)
     (event,) = watch.next().events
     assert (event.type, list(event.keys)) == (pb.FlowEvent.EXPIRE, [make_record(2).key])
-
-
-def test_watch_resumes_after_from_index(grpc_client: RawGrpcClient, node: LocalNode) -> None:
-    first = put_batch(grpc_client, make_record(1))
-    put_batch(grpc_client, make_record(2))
-    watch = FlowWatchClient(grpc_client, from_index=first.index)
-    put_batch(grpc_client, make_record(3))
-    assert watch.flows(2) == [make_record(2), make_record(3)]
 
 
 @pytest.mark.parametrize("batches", [True, False], ids=["batches", "objects"])

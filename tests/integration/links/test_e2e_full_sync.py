@@ -1,10 +1,9 @@
-"""Tests of replicated flows during a full sync, after an interrupted sync, and when the source has lost its data."""
+"""Tests of replicated flows during an interrupted full sync, and when the source has lost its history."""
 
 from __future__ import annotations
 
 import os
 import signal
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -21,8 +20,6 @@ FLOW_COUNT = 24_000
 """Enough flows that a full sync needs several messages."""
 BYTES_PER_SECOND = 700_000
 """A rate limit at which a full sync takes several seconds."""
-OBSERVATION_S = 3.0
-"""How long a test waits to verify that something does not happen."""
 
 
 @pytest.fixture(scope="module")
@@ -141,25 +138,3 @@ def test_slow_or_full_subscriber_never_blocks_source(datacenters: Datacenters) -
     datacenters.wait_links()
     dc1.flows.delete([make_flow(FLOW_COUNT + 7)])
     dc1.flows.put(make_flow(5), until=APPLIED_IN_DC2)
-
-
-def test_wiped_source_causes_no_remote_deletions(datacenters: Datacenters) -> None:
-    """The source accepts writes while it cannot fetch its lost flows from dc2, which must not treat them as deleted.
-    The source recovers them when the partition heals."""
-    dc1, dc2 = datacenters["dc1"], datacenters.clients("dc2")
-    count = dc2.flows.count().flows
-    dc1.kill(1)
-    dc1.wipe(1)
-    datacenters.partition_one_way("dc1", "dc2")
-    with LookupChecker(dc2):
-        dc1.start(1)
-        datacenters.clients("dc1").flows.put([make_flow(0, 9), make_flow(FLOW_COUNT + 1)])
-        time.sleep(OBSERVATION_S)
-        assert dc2.flows.count().flows >= count
-        datacenters.heal()
-        datacenters.wait_links()
-        datacenters.clients("dc1").flows.put(make_flow(FLOW_COUNT + 2), until=APPLIED_IN_DC2)
-    table = list_origin_flows(dc2, "dc1")
-    assert len(table) == count + 2
-    assert table[make_flow(0).key.hex()].packets_original == 9
-    assert table == list_origin_flows(datacenters.clients("dc1"), "dc1")

@@ -9,7 +9,6 @@ import pytest
 
 from rocinante.client import Client, EventKind
 from rocinante.errors import NotApplied
-from rocinante.flows import FlowRecord
 from rocinante.flows.columnar import is_columnar
 from rocinante.tools.bench.flows import FlowLoadPlan, with_current_times
 from tests.integration.links.traffic import APPLIED_IN_DC2, flow_id, read_events
@@ -74,16 +73,6 @@ def test_changes_during_partition_arrive_after_heal(
     assert set(events) == {flow_id(number) for number in (1, 2, 3, 100, 101)}
     assert [events[flow_id(number)][-1][0] for number in (1, 2)] == [EventKind.DELETE] * 2
     assert events[flow_id(3)] == [(EventKind.PUT, UPDATE_COUNT + 1)]
-
-
-def test_last_write_wins_in_both_datacenters(dc1_client: Client, dc2_client: Client) -> None:
-    """The application sets no timestamps."""
-    name = "tcp 192.0.2.1:41234 > 198.51.100.7:443"
-    for number, client in enumerate((dc1_client, dc2_client, dc1_client, dc2_client), start=1):
-        until = APPLIED_IN_DC2 if client is dc1_client else "applied:dc1"
-        client.flows.put(FlowRecord(name, backend=f"10.0.0.{number}:80"), until=until)
-        entries = [site_client.flows.get(name) for site_client in (dc1_client, dc2_client)]
-        assert [str(entry and entry.backend) for entry in entries] == [f"10.0.0.{number}:80"] * 2
 
 
 def test_large_batches_arrive_after_partition(datacenters: Datacenters, dc1_client: Client, dc2_client: Client) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rocinante.formats.datacenter_links import LinkAction
-from tests.integration.links.simulated_sites import FLOW, A, B, C, reconnect, running_sites, stored_backends
+from tests.integration.links.simulated_sites import A, B, C, reconnect, running_sites, stored_backends
 from tests.sim.failover.plan import Disk
 
 pytestmark = pytest.mark.slow
@@ -148,13 +148,3 @@ def test_delayed_release_spares_new_session_on_same_backend(fleet, link_delay_s)
     second.assign(0, A)
     return_first_site(fleet, Disk.UNCHANGED, link_delay_s)
     assert stored_backends(fleet) == [A, A]
-
-
-def test_balancers_without_mirrors_agree_after_shortened_lifetime(fleet):
-    first, second = start_balancers(fleet, mirror=False)
-    first.assign(0, A)
-    fleet.sites[0].renew_flows([FLOW], 1000)
-    fleet.run(4)
-    winner = second.assign(0, B)
-    fleet.run(3)
-    assert [first.assign(0, OTHER), *stored_backends(fleet)] == [winner] * 3

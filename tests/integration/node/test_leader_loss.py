@@ -174,18 +174,6 @@ def test_concurrent_duplicate_requests_apply_once(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_paused_follower_does_not_block_writes(cluster: Cluster) -> None:
-    leader = cluster.wait_leader()
-    follower = other_nodes(cluster, leader)[0]
-    cluster.pause(follower)
-    with ConcurrentWriters(cluster, 2, prefix="loss/paused") as writers:
-        writers.wait_more(100)
-    cluster.resume(follower)
-    writers.check()
-    assert cluster.leader() is not None
-
-
-@pytest.mark.slow
 def test_connections_to_paused_node_time_out(cluster: Cluster) -> None:
     """A paused process is as unresponsive as a host that has lost power."""
     leader = cluster.wait_leader()

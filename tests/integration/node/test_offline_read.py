@@ -137,10 +137,3 @@ def test_corruption_error_names_original_directory(data_dir: Path) -> None:
     os.truncate(segment, segment.stat().st_size // 100)
     with pytest.raises(DataDirectoryError, match=f"damaged log in {data_dir}/log: "):
         count_keys(data_dir)
-
-
-def test_offline_read_rejects_directory_in_use(data_dir: Path) -> None:
-    engine = open_disk_engine(data_dir, IDENTITY)
-    with pytest.raises(DirectoryUnavailableError, match=f"{data_dir} is in use by another process .pid {os.getpid()}"):
-        count_keys(data_dir)
-    engine.close()

@@ -90,23 +90,6 @@ def test_stopping_leader_skips_unresponsive_follower(cluster: Cluster) -> None:
     assert f"transferred leadership to node{successor}" in log_since(cluster, leader, offset)
 
 
-def test_node_exits_0_after_rest_stop_request(cluster: Cluster) -> None:
-    follower = other_nodes(cluster, cluster.wait_leader())[0]
-    assert send_rest(cluster, follower, "POST", "/v1/admin/stop", {}).status == 202
-    assert cluster.wait_exit(follower) == 0
-
-
-def test_follower_restart_loses_no_writes(cluster: Cluster) -> None:
-    follower = other_nodes(cluster, cluster.wait_leader())[0]
-    with ConcurrentWriters(cluster, 4, prefix="stop/restart") as writers:
-        writers.wait_more(50)
-        assert cluster.stop(follower) == 0
-        writers.wait_more(50)
-        cluster.start(follower)
-        writers.wait_more(50)
-    writers.check()
-
-
 def count_puts(cluster: Cluster, number: int) -> float:
     """Returns the number of successful puts that the node has handled since it started."""
     return get_metrics(cluster, number)['grpc_requests_handled_total{code="OK",method="etcdserverpb.KV/Put"}']

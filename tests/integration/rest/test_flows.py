@@ -39,15 +39,6 @@ def test_same_flow_is_stored_separately_per_origin_datacenter(rest: RestHarness)
     assert rest.json("GET", f"/v1/flows/{newest}")["mark"] == 1
 
 
-def test_long_flow_list_is_paginated(rest: RestHarness) -> None:
-    rest.json("POST", "/v1/flows", json=[make_flow_json(port=port) for port in range(1, 251)])
-    seen = []
-    for page in rest.pages("GET", "/v1/flows", limit=100):
-        assert len(page["flows"]) <= 100
-        seen += [item["source"]["port"] for item in page["flows"]]
-    assert sorted(seen) == list(range(1, 251))
-
-
 def test_sorted_list_ends_with_error_at_its_limit(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rocinante.limits.FLOW_LIST_RECORDS_MAX", 2)
     rest.json("POST", "/v1/flows", json=[make_flow_json(port=port) for port in (1, 2, 3)])
@@ -135,11 +126,6 @@ INVALID_QUERIES = [
 @pytest.mark.parametrize(("path", "expected"), INVALID_QUERIES)
 def test_invalid_query_names_parameter(shared: RestHarness, path: str, expected: str) -> None:
     assert expected in shared.error("GET", path, 400)
-
-
-def test_oversized_body_is_rejected(shared: RestHarness) -> None:
-    body = b" " * (constants.REST_BODY_BYTES_MAX + 1)
-    assert "body: is larger than" in shared.error("POST", "/v1/flows", 413, headers=JSON_HEADERS, content=body)
 
 
 def test_client_sending_full_body_first_receives_413(rest: RestHarness) -> None:

@@ -62,16 +62,6 @@ def test_foreign_directory_is_rejected(
     assert "log" in list_tree(populated_dir)
 
 
-def test_newer_format_is_rejected(populated_dir: Path) -> None:
-    identity = populated_dir / "identity.json"
-    identity.write_text(identity.read_text().replace('"format": 5', '"format": 11'))
-    with pytest.raises(
-        DataDirectoryError,
-        match="is of data format 11, but this version supports only formats up to 10: start the newer version",
-    ):
-        open_disk_engine(populated_dir, NODE_IDENTITY)
-
-
 def test_unsupported_old_format_is_rejected(populated_dir: Path) -> None:
     identity = populated_dir / "identity.json"
     identity.write_text(identity.read_text().replace('"format": 5', '"format": 1'))

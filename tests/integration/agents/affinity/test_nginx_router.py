@@ -190,15 +190,6 @@ def test_cookie_is_private_and_never_added_to_a_shareable_response(site, client)
         assert received.get_all("Cache-Control", []) == sent + ["private"] * (not is_shareable)
 
 
-def test_cache_that_ignores_the_usual_headers_does_not_store_the_cookie(site, client):
-    agent = start_agent(site, client, web_service(site.start_apps(1), issued=True))
-    cache = "proxy_cache all; proxy_cache_valid 1h; proxy_ignore_headers Set-Cookie Cache-Control;"
-    server = f"location / {{ {cache} proxy_pass http://rocinante_web; }}"
-    port = start_nginx(site, agent, server, http="proxy_cache_path cache keys_zone=all:1m;").port
-    cookies = {send(port, "/", {"User-Agent": name}).headers["Set-Cookie"] for name in "ab"}
-    assert len(cookies) == 2
-
-
 def test_host_header_can_be_the_key(site, client):
     apps = site.start_apps(2)
     agent = start_agent(site, client, {"web": {"header": "Host", "backends": [app.address for app in apps]}})

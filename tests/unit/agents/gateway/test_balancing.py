@@ -212,20 +212,6 @@ def test_ending_routes_have_the_commands_for_tcp_and_the_unbalanced_udp_flows(pr
     assert plane.ending_routes == {get_route(flow(target, protocol=number))}
 
 
-def test_dead_backend_loses_only_the_unanswered_handshakes_that_pass_here() -> None:
-    handshake = flow(FIRST, tcp_state=TcpState.SYN_SENT, status=8, packets_original=1)
-    staying = [
-        flow(FIRST, packets_original=9),
-        handshake._replace(packets_original=0),
-        handshake._replace(tcp_state=TcpState.SYN_RECV, status=10),
-        handshake._replace(reply_source=SECOND.address),
-    ]
-    kernel = FakeKernel(*staying, handshake)
-    assert kernel.plane.cut(DEAD_PLAN) == 1
-    assert kernel.entries == staying
-    assert not kernel.resets
-
-
 @pytest.mark.parametrize("is_active", [True, False])
 def test_stalled_connection_is_cut_only_if_its_backend_is_dead(is_active: bool) -> None:
     kernel = FakeKernel(flow(FIRST), flow(SECOND))

@@ -24,13 +24,6 @@ def test_cut_resets_every_client_that_may_be_waiting(state, is_reset):
     assert bool(kernel.resets) is is_reset
 
 
-def test_stalled_connection_is_cut_only_if_its_backend_is_dead():
-    kernel = FakeKernel(flow(FIRST), flow(SECOND))
-    kernel.plane.apply(DEAD_PLAN)
-    kernel.plane.cut_stalled(kernel.entries)
-    assert (kernel.entries, kernel.resets) == ([flow(SECOND)], [flow(FIRST)])
-
-
 def test_dead_backend_loses_only_the_unanswered_handshakes_that_have_passed_here():
     handshake = flow(FIRST, tcp_state=TcpState.SYN_SENT, status=8, packets_original=1)
     kept = [
