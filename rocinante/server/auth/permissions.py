@@ -72,11 +72,6 @@ class GrantedPermission(NamedTuple):
     """The flow zone that the permission is limited to, or None for all zones."""
 
     @property
-    def is_unscoped(self) -> bool:
-        """Whether the permission covers all resources of its kind."""
-        return not self.scope and self.zone is None
-
-    @property
     def service(self) -> str:
         """The stored name of the service that the permission is limited to, or "" for all."""
         return abbreviate_service(self.scope) if self.scope and self.kind in SERVICE_KINDS else ""

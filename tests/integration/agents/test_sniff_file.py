@@ -184,9 +184,6 @@ def test_malformed_packets_are_counted_and_skipped(
     assert flow_server.format_flows() == EXPECTED_FLOWS
 
 
-VALID_FRAME = ethernet_frame(PACKET_LINES[0])
-
-
 def pcap_bytes(tmp_path: Path, link_type: int = 1) -> bytes:
     return write_pcap(tmp_path / "good.pcap", make_frames(), link_type).read_bytes()
 

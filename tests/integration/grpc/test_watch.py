@@ -23,7 +23,7 @@ from tests.integration.grpc.transports import either_transport
 from tests.integration.grpc.watch_client import Create, WatchClient, compact, put
 from tests.support.local_node import LocalNode
 
-PUT_TYPE, DELETE_TYPE = kv_pb2.Event.PUT, kv_pb2.Event.DELETE
+PUT_TYPE = kv_pb2.Event.PUT
 
 
 @pytest.fixture(params=["wake on every change", "skip unmatched changes", "park idle streams"])

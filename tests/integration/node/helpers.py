@@ -27,7 +27,7 @@ from rocinante.net.tokens import bearer_header, read_client_token, read_tokens
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
 from tests.support.ca import CertificateAuthority
-from tests.support.cluster import ADDRESS, WAIT_TIMEOUT_S, Cluster, ClusterFailure, Status
+from tests.support.cluster import ADDRESS, WAIT_TIMEOUT_S, Cluster, Status
 
 FAST_TIMERS: Final = {"tickMs": 10, "heartbeatMs": 50, "electionMs": 1000}
 """Raft timers that detect failures quickly, but tolerate a node that is briefly starved of CPU. A leader whose process
@@ -295,14 +295,6 @@ def repair_cluster(cluster: Cluster) -> None:
         )
 
     cluster.wait_until(is_connected, "all nodes are connected and have no alarms")
-
-
-def find_node_number(cluster: Cluster, identifier: object) -> int:
-    """Returns the number of the node with the given ID, in the format of `/v1/status`."""
-    for number, status in cluster.statuses().items():
-        if status["id"] == identifier:
-            return number
-    raise ClusterFailure(f"no node has the ID {identifier}")
 
 
 def put_with_session(

@@ -188,9 +188,6 @@ class SimSnapshotter(Snapshotter):
         host: Host = current_host()
         host.scheduler.schedule(host.apply_delay() * 10, host, "snapshot", self._write_next_snapshot)
 
-    def _aside(self, callback: Callable[[], None]) -> None:
-        callback()
-
     def _write_next_snapshot(self) -> None:
         try:
             job = self._jobs.get_nowait()

@@ -4,7 +4,6 @@ partition."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Any, Protocol
 
 from tests.sim.scheduler import Scheduler
@@ -149,6 +148,3 @@ class FakeTransport:
             self._protocol.connection_lost(None)
         else:
             self._protocol.data_received(data)
-
-
-AcceptCallback = Callable[[SimulatedConnection], None]

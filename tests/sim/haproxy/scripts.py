@@ -189,16 +189,6 @@ def push_updates(peer: ScriptedPeer) -> None:
     peer.record_messages()
 
 
-def push_after_reconnect(peer: ScriptedPeer) -> None:
-    """HAProxy pushes unacknowledged updates again after it reconnects."""
-    push_updates(peer)
-    peer.haproxy.disconnect()
-    peer.haproxy.set("192.0.2.4", gpc0=4)
-    peer.haproxy.accept_peer()
-    peer.reset_connection_state()
-    peer.record_messages()
-
-
 def resync_request(peer: ScriptedPeer) -> None:
     """On a resync request, HAProxy teaches both its own entries and those that it learned."""
     peer.define(COUNTS, 1)
@@ -283,17 +273,7 @@ def local_resync(peer: ScriptedPeer) -> None:
     peer.record_messages()
 
 
-def resync_timeout(peer: ScriptedPeer) -> None:
-    """Without a peer to learn from, HAProxy abandons the resync after 5 s and never requests it again."""
-    peer.haproxy.disconnect()
-    peer.haproxy.wait(12)
-    peer.haproxy.set("192.0.2.1", gpc0=1)
-    peer.haproxy.accept_peer()
-    peer.reset_connection_state()
-    peer.record_messages()
-
-
-FAST_SCRIPTS: Final[tuple[Callable[[ScriptedPeer], None], ...]] = (
+SCRIPTS: Final[tuple[Callable[[ScriptedPeer], None], ...]] = (
     initial_resync,
     partial_resync,
     push_updates,
@@ -303,8 +283,6 @@ FAST_SCRIPTS: Final[tuple[Callable[[ScriptedPeer], None], ...]] = (
     expiry_and_clear,
     local_resync,
 )
-SLOW_SCRIPTS: Final[tuple[Callable[[ScriptedPeer], None], ...]] = (push_after_reconnect, resync_timeout)
-"""Scripts that wait for HAProxy's own timeouts."""
 
 
 def run_script(haproxy: HaproxyUnderTest, steps: Callable[[ScriptedPeer], None]) -> list[str]:

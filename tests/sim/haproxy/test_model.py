@@ -11,7 +11,7 @@ import pytest
 from tests.integration.agents.haproxy.processes import create_backend_servers
 from tests.support.tools import requires
 
-from .scripts import FAST_SCRIPTS, SERVERS, ScriptedPeer, run_script
+from .scripts import SCRIPTS, SERVERS, ScriptedPeer, run_script
 from .scripts_model import ModelHaproxy
 from .scripts_real import RealHaproxy, detect_version
 
@@ -35,13 +35,13 @@ def real_transcripts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[
         finally:
             haproxy.stop()
 
-    with ThreadPoolExecutor(len(FAST_SCRIPTS)) as pool:
-        yield {steps: pool.submit(run_on_real_haproxy, steps) for steps in FAST_SCRIPTS}
+    with ThreadPoolExecutor(len(SCRIPTS)) as pool:
+        yield {steps: pool.submit(run_on_real_haproxy, steps) for steps in SCRIPTS}
     backends.stop()
 
 
 @requires("haproxy")
-@pytest.mark.parametrize("steps", FAST_SCRIPTS, ids=lambda steps: steps.__name__)
+@pytest.mark.parametrize("steps", SCRIPTS, ids=lambda steps: steps.__name__)
 def test_model_matches_installed_haproxy(
     real_transcripts: dict[ScriptFunction, Future[list[str]]], steps: ScriptFunction
 ) -> None:

@@ -27,7 +27,7 @@ from rocinante.state.replicated_keys.export import (
     build_write_frames,
     merge_writer_progress,
 )
-from rocinante.state.replicated_keys.writes import ReplicatedKeyFrame, ReplicatedKeyWrites
+from rocinante.state.replicated_keys.writes import ReplicatedKeyWrites
 from rocinante.tables.datacenter_links import LinkPosition
 from tests.unit.state.harness import snapshot_chunks
 from tests.unit.state.link_helpers import Cluster, link_position
@@ -272,10 +272,6 @@ def run_random_scenario(datacenters: Sequence[Datacenter], links: list[KeyLink],
     for keys in key_sets:
         keys.pop(b"other", None)
     assert all(keys == key_sets[0] for keys in key_sets)
-
-
-def encode_frames(*key_frames: ReplicatedKeyFrame) -> bytes:
-    return encode_key_changes(key_frames)
 
 
 def normalize_writes(writes: Iterable[ReplicatedKeyWrites]) -> list[object]:

@@ -171,10 +171,6 @@ def test_open_fails_without_write_permission(tmp_path: Path) -> None:
     assert list_tree(tmp_path) == ["closed"]
 
 
-class InjectedError(Exception):
-    pass
-
-
 FIRST_START_PATHS = {"missing parents": "a/b/data", "existing empty directory": "data"}
 
 

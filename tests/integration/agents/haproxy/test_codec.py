@@ -67,7 +67,6 @@ from tests.integration.agents.haproxy.processes import WAIT_S
 
 DEFINE = bytes.fromhex("0a8213 02 03776562 04 04 f1f69e01 f0d9dc0c 10f0971c")
 UPDATE = bytes.fromhex("0a8017 00000005 7f000001 01 01 01 f7c78a9902 00 00 04 01 02 7331")
-AGENT_UPDATE = bytes.fromhex("0a8513 00000001 000927c0 cb007107 02 29 04 01 02 7332")
 ACK = bytes.fromhex("0a84 05 01 00000002")
 
 

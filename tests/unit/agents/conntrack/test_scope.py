@@ -22,9 +22,7 @@ from rocinante.pb.v1 import flow_pb2
 from tests.support.conntrack_entries import entry
 from tests.unit.agents.conntrack.fakes import FakeGateway, FakeKernel
 
-LOCAL_ADDRESS, OTHER_GATEWAY_ADDRESS, VIRTUAL_ADDRESS, PEER_ADDRESS = (
-    parse_address(f"198.51.100.{item}", "") for item in (11, 12, 1, 99)
-)
+LOCAL_ADDRESS, VIRTUAL_ADDRESS = (parse_address(f"198.51.100.{item}", "") for item in (11, 1))
 
 
 def make_scope(*, is_static: bool = True) -> ReplicationScope:

@@ -9,7 +9,7 @@ from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
 from rocinante.agents.conntrack.record_conversion import entry_to_record, has_newer_seqadj, is_earlier_connection_stage
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import TcpState
-from rocinante.flows.extensions import ExtensionKind, pack_extensions, read_extensions, unpack_extensions
+from rocinante.flows.extensions import ExtensionKind, pack_extensions, unpack_extensions
 from tests.support.conntrack_entries import NOW, entry
 from tests.unit.agents.conntrack.fakes import FakeGateway, FakeKernel, run_takeover
 
@@ -21,10 +21,6 @@ def adjusted_entry(position: int = 100, offset: int = 9) -> ConntrackEntry:
     """Returns an entry with a sequence adjustment, as after a conntrack helper has lengthened the client's payload."""
     adjustment = b"".join(number.to_bytes(4) for number in (position, 0, offset, 0, 0, 0))
     return entry(packets_original=3)._replace(extras=pack_extensions({ExtensionKind.SEQ_ADJUST: adjustment}))
-
-
-def has_seq_adjustment(value: bytes | None) -> bool:
-    return value is not None and ExtensionKind.SEQ_ADJUST in read_extensions(value)
 
 
 def test_remote_write_during_outage_is_merged() -> None:
