@@ -8,6 +8,7 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.server.api.grpc.server import GrpcServer
+from tests.integration.agents.affinity.harness import Site
 from tests.integration.agents.sniffer_process import FlowServer
 from tests.support.local_node import LocalNode
 
@@ -23,3 +24,9 @@ def flow_server() -> Iterator[FlowServer]:
         with Client(endpoint, discover=False) as client:
             yield FlowServer(node, server, endpoint, client)
         server.stop(0.5)
+
+
+@pytest.fixture
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    with Site(tmp_path_factory.mktemp("site")) as site:  # a short path, for the Unix sockets
+        yield site

@@ -4,17 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.agents.affinity.harness import Site, web_service
+from tests.integration.agents.affinity.harness import web_service
 from tests.integration.client.servers import in_process_cluster
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def site(tmp_path_factory):
-    with Site(tmp_path_factory.mktemp("site")) as site:  # a short path, for the Unix sockets
-        yield site
 
 
 def test_agents_restart_after_all_configured_nodes_are_gone(site):

@@ -4,8 +4,6 @@ leaks."""
 from __future__ import annotations
 
 import base64
-import os
-import signal
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,7 +17,7 @@ from rocinante.errors import PermissionDenied, RocinanteError, Unauthenticated
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.net.tokens import TOKEN_ENV_VAR, bearer_header, generate_token
 from rocinante.server.auth.policy import hash_token
-from tests.integration.node.helpers import FAST_TIMERS
+from tests.integration.node.helpers import FAST_TIMERS, reload_config
 from tests.support.cluster import Cluster
 from tests.support.datacenters import Datacenters
 from tests.support.policy_stores import NEW_TOKEN, OLD_TOKEN
@@ -56,13 +54,6 @@ def secured_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
         yield cluster
 
 
-def reload_config(cluster: Cluster, expected: str) -> None:
-    for number, node in cluster.nodes.items():
-        before = node.log.read_text().count(expected)
-        os.kill(cluster.pid(number), signal.SIGHUP)
-        cluster.wait_until(lambda node=node, before=before: node.log.read_text().count(expected) > before, expected)
-
-
 def test_reloaded_permissions_apply_and_close_streams(secured_cluster: Cluster, tmp_path: Path) -> None:
     with (
         Client(secured_cluster.endpoints(), token=WRITER) as writer,
@@ -86,11 +77,9 @@ def test_reloaded_permissions_apply_and_close_streams(secured_cluster: Cluster, 
         watcher = threading.Thread(target=run_watch)
         watcher.start()
         write_access_file(tmp_path / "access.yaml", "flows: write")
-        reload_config(
-            secured_cluster,
-            "configuration reloaded: the access tokens (1 accepted; sends the first token to peers; "
-            "3 callers in the access file)",
-        )
+        reloaded = "the access tokens (1 accepted; sends the first token to peers; 3 callers in the access file)"
+        for number in secured_cluster.nodes:
+            reload_config(secured_cluster, number, f"configuration reloaded: {reloaded}")
         watcher.join(30)
         assert not watcher.is_alive()
         assert "lacks the required permission `keys: read" in str(errors[0])
@@ -128,7 +117,8 @@ def test_auth_failures_are_specific_and_leak_no_secrets(secured_cluster: Cluster
             )
         )
     (tmp_path / "access.yaml").write_text(f"callers: [{{name: x, token: {UNKNOWN}, may: admin}}]")
-    reload_config(secured_cluster, "callers[0].token: expected a token hash")
+    for number in secured_cluster.nodes:
+        reload_config(secured_cluster, number, "callers[0].token: expected a token hash")
     outputs.append(httpx.get(f"{url}/metrics", headers=bearer_header(OLD_TOKEN)).text)
     outputs += [Path(f"/proc/{secured_cluster.pid(number)}/cmdline").read_text() for number in secured_cluster.nodes]
     outputs += [node.log.read_text() for node in secured_cluster.nodes.values()]

@@ -36,3 +36,9 @@ def rest_cluster() -> Iterator[InProcessCluster]:
 def rest(rest_cluster: InProcessCluster) -> Iterator[RestClient]:
     with RestClient(rest_cluster.urls[0], timeout_s=WAIT_TIMEOUT_S) as client:
         yield client
+
+
+@pytest.fixture
+def other(single_node: InProcessCluster) -> Iterator[Client]:
+    with Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S) as client:
+        yield client

@@ -8,7 +8,6 @@ import math
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -28,12 +27,6 @@ from tests.support.tools import ROOT
 
 DAY_S = 86_400
 YEAR_S = 365 * DAY_S
-
-
-@pytest.fixture
-def other(single_node: InProcessCluster) -> Iterator[Client]:
-    with Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S) as client:
-        yield client
 
 
 def remaining_units(client: Client, key: str | bytes = "ann") -> int:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 
 from rocinante.client import Client, EventKind, FlowWatch
@@ -11,12 +9,6 @@ from rocinante.client.writer.writer import FlowWriter
 from tests.integration.client.flow_helpers import source_ports, tcp_record
 from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 from tests.support.polling import wait_until
-
-
-@pytest.fixture
-def other(single_node: InProcessCluster) -> Iterator[Client]:
-    with Client(single_node.endpoints, timeout_s=WAIT_TIMEOUT_S) as client:
-        yield client
 
 
 def open_writer(client: Client, *, uncommitted: bool = False) -> FlowWriter:

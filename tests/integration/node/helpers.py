@@ -401,3 +401,7 @@ def configure_tls(cluster: Cluster, number: int, authority: CertificateAuthority
     cluster.options["tls"] = {**tls, "plain": plain}
     node.config = cluster.directory / f"{node.name}.yaml"
     cluster.write_config(node.config)
+
+
+def get_alarms(cluster: Cluster, number: int) -> str:
+    return " ".join(str(alarm) for alarm in cluster.status(number)["alarms"])  # type: ignore[attr-defined]

@@ -11,7 +11,7 @@ import pytest
 from rocinante.client import Client, FlowEntry, FlowSelection
 from rocinante.flows import FlowFlag, FlowRecord, FlowTuple, TcpState, encode_batch
 from rocinante.flows.timeouts import NO_DEADLINE
-from tests.integration.node.helpers import FAST_TIMERS, expect_flows_rejected, send_rest
+from tests.integration.node.helpers import FAST_TIMERS, expect_flows_rejected, get_alarms, send_rest
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.slow
@@ -49,10 +49,6 @@ def get_flow(client: Client, record: FlowRecord) -> FlowEntry | None:
 
 def count_flows(cluster: Cluster, number: int) -> int:
     return int(str(cluster.status(number)["flows"]))
-
-
-def get_alarms(cluster: Cluster, number: int) -> str:
-    return " ".join(str(alarm) for alarm in cluster.status(number)["alarms"])  # type: ignore[attr-defined]
 
 
 def test_timeouts_depend_on_protocol_state_and_zone(tmp_path: Path) -> None:

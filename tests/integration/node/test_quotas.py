@@ -11,16 +11,12 @@ import pytest
 from rocinante.client import Client
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.pb.etcd import rpc_pb2
-from tests.integration.node.helpers import expect_flows_rejected
+from tests.integration.node.helpers import expect_flows_rejected, get_alarms
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 
 MIB = 1024 * 1024
-
-
-def get_alarms(cluster: Cluster, number: int) -> str:
-    return " ".join(str(alarm) for alarm in cluster.status(number)["alarms"])  # type: ignore[attr-defined]
 
 
 def make_flow(number: int) -> FlowRecord:

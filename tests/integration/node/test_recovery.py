@@ -11,6 +11,7 @@ from rocinante.server.node import constants
 from tests.integration.node.helpers import (
     FAST_TIMERS,
     ConcurrentWriters,
+    get_alarms,
     get_metrics,
     log_since,
     log_size,
@@ -25,10 +26,6 @@ from tests.support.cluster import ADDRESS, Cluster
 pytestmark = pytest.mark.slow
 
 CATCHING_UP_ALARM = "started without data"
-
-
-def get_alarms(cluster: Cluster, number: int) -> str:
-    return " ".join(str(alarm) for alarm in cluster.status(number)["alarms"])  # type: ignore[attr-defined]
 
 
 def test_wiped_follower_catches_up_and_votes(cluster: Cluster) -> None:

@@ -21,14 +21,7 @@ from rocinante.raft.types import (
 
 from .harness import InMemoryCluster
 from .script import format_config
-
-_KINDS = {"v": ConfigChangeKind.ADD_VOTER, "l": ConfigChangeKind.ADD_LEARNER, "r": ConfigChangeKind.REMOVE}
-_TRANSITIONS = {
-    "": ConfigTransition.AUTO,
-    "implicit": ConfigTransition.JOINT_IMPLICIT,
-    "explicit": ConfigTransition.JOINT_EXPLICIT,
-    "leave": ConfigTransition.LEAVE,
-}
+from .tables import parse_change
 
 
 def parse_config(text: str) -> MembershipConfig:
@@ -38,14 +31,6 @@ def parse_config(text: str) -> MembershipConfig:
     parts = [part.strip() for part in (text + "||||").split("|")]
     sets = [frozenset(int(word) for word in part.split()) for part in parts[:4]]
     return MembershipConfig(sets[0], sets[1], sets[2], sets[3], parts[4] == "auto")
-
-
-def parse_change(text: str) -> ConfigChange:
-    words = text.split()
-    transition = ConfigTransition.AUTO
-    if words and words[-1] in _TRANSITIONS:
-        transition = _TRANSITIONS[words.pop()]
-    return ConfigChange(tuple(SingleConfigChange(_KINDS[word[0]], int(word[1:])) for word in words), transition)
 
 
 def test_random_changes_preserve_invariants() -> None:
@@ -168,7 +153,7 @@ def test_unvalidated_change_is_ignored() -> None:
     cluster = InMemoryCluster([1, 2, 3])
     leader = cluster.elect(1)
     for spec in ("r1 r2 r3", "v3", "leave"):
-        leader.raft.log.append(leader.raft.term, EntryKind.CONFIG, encode_change(parse_change(spec)))
+        leader.raft.log.append(leader.raft.term, EntryKind.CONFIG, encode_change(parse_change(spec.split())))
     cluster.tick()
     assert leader.raft.log.applied == 4
     assert {format_config(node.raft.config) for node in cluster.nodes.values()} == {"(1 2 3)"}
@@ -185,7 +170,7 @@ def test_undecodable_change_is_fatal() -> None:
 def test_changes_are_applied_once_in_order() -> None:
     cluster = InMemoryCluster([1])
     node = cluster.elect(1)
-    node.raft.propose_config_change(parse_change("l2"))
+    node.raft.propose_config_change(parse_change(["l2"]))
     node.process()
     node.persist()
     ready = node.raft.ready()

@@ -19,24 +19,7 @@ from rocinante.state.events import AppliedEvents
 from rocinante.state.machine import StateMachine
 from rocinante.state.stick_tables.commands import StickTableChange
 from tests.support.event_loop import on_event_loop
-
-
-class RecordingCall:
-    def __init__(self):
-        self.responses = []
-        self.is_writable = True
-
-    @property
-    def batches(self):
-        return [batch.batch for raw in self.responses for batch in pb.WatchSticksResponse.FromString(raw).batches]
-
-    def try_write(self, message, *, is_urgent=False):
-        if self.is_writable:
-            self.responses.append(message)
-        return self.is_writable
-
-    async def write(self, message):
-        self.responses.append(message)
+from tests.unit.server.watch_helpers import RecordingCall
 
 
 class Node:

@@ -24,6 +24,7 @@ from rocinante.state.machine import StateMachine
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
 from rocinante.tables.holders import ALL_HOLDERS
 from tests.support.event_loop import on_event_loop
+from tests.unit.server.watch_helpers import RecordingCall
 from tests.unit.state.holder_helpers import FIRST, SECOND, sign
 from tests.unit.state.link_helpers import flow
 
@@ -60,20 +61,6 @@ def read_changes(member):
 def group_deletions(changes):
     """Disregards the order of the consecutive deletions of a log entry."""
     return [sorted(group) for _, group in groupby(changes, lambda change: (change[0], len(change[1])))]
-
-
-class RecordingCall:
-    def __init__(self):
-        self.responses = []
-        self.is_writable = True
-
-    def try_write(self, message, *, is_urgent=False):
-        if self.is_writable:
-            self.responses.append(message)
-        return self.is_writable
-
-    async def write(self, message):
-        self.responses.append(message)
 
 
 class Node:

@@ -6,14 +6,7 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.flows.session import SESSION_ZONE
-from tests.integration.agents.affinity.harness import Site
 from tests.support.cluster import Cluster
-
-
-@pytest.fixture
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with Site(tmp_path_factory.mktemp("site")) as site:  # a short path, for the Unix sockets
-        yield site
 
 
 @pytest.fixture(scope="module")

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
+from rocinante.client import Client
 from tests.integration.agents.haproxy.fake_cluster import MemoryCluster
 from tests.integration.agents.haproxy.processes import AgentRunner, LogCapture
+from tests.support.cluster import Cluster
 
 
 @pytest.fixture
@@ -30,3 +34,19 @@ def log_lines() -> Iterator[list[str]]:
     logger.addHandler(handler)
     yield handler.lines
     logger.removeHandler(handler)
+
+
+@pytest.fixture
+def client(tmp_path: Path) -> Iterator[Client]:
+    """Yields a client of a real node."""
+    with Cluster(tmp_path, 1) as cluster:
+        cluster.start()
+        cluster.wait_leader()
+        with Client(cluster.endpoints()) as client:
+            yield client
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as stack:
+        yield stack

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -35,12 +35,6 @@ pytestmark = pytest.mark.slow
 
 CLIENTS = [f"127.0.1.{n}" for n in range(1, 25)]
 WRITE_TIMEOUT_S = 10.0
-
-
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
 
 
 @requires("haproxy")

@@ -20,7 +20,6 @@ from rocinante.stick_tables import StickEntry, encode_data
 from tests.integration.agents.affinity.harness import Site
 from tests.integration.agents.haproxy.processes import ADDRESS, LoadBalancer
 from tests.integration.links.sites import linked_sites
-from tests.support.cluster import Cluster
 from tests.support.local_node import LocalNode
 from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.tools import requires
@@ -86,15 +85,6 @@ def site(tmp_path_factory):
     with Deployment(tmp_path_factory.mktemp("site")) as site:
         site.start_applications(3)
         yield site
-
-
-@pytest.fixture
-def client(tmp_path):
-    with Cluster(tmp_path, 1) as cluster:
-        cluster.start()
-        cluster.wait_leader()
-        with Client(cluster.endpoints()) as client:
-            yield client
 
 
 def get_status(client, address):

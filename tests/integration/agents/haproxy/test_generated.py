@@ -11,12 +11,10 @@ from collections import Counter
 import pytest
 
 from rocinante.cli.main import run
-from rocinante.client import Client
 from tests.integration.agents.affinity.browser import Browser
 from tests.integration.agents.affinity.generated import generate
-from tests.integration.agents.affinity.harness import Server, Site, send, web_service
+from tests.integration.agents.affinity.harness import Server, send, web_service
 from tests.support.ca import CertificateAuthority
-from tests.support.cluster import Cluster
 from tests.support.doc_examples import read_example
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
@@ -26,21 +24,6 @@ pytestmark = [pytest.mark.slow, requires("haproxy")]
 ISSUED = {"cookie": "route", "issued": True}
 LEARNED = {"cookie": "sid", "learned": True}
 QUICK_CHECK = {"path": "/", "interval": "200ms", "fall": 1}
-
-
-@pytest.fixture
-def site(tmp_path_factory):
-    with Site(tmp_path_factory.mktemp("site")) as site:
-        yield site
-
-
-@pytest.fixture
-def client(tmp_path):
-    with Cluster(tmp_path, 1) as cluster:
-        cluster.start()
-        cluster.wait_leader()
-        with Client(cluster.endpoints()) as client:
-            yield client
 
 
 def start_alone(site, services, text=""):

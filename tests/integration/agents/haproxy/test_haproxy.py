@@ -30,12 +30,6 @@ from tests.support.tools import requires
 pytestmark = requires("haproxy")
 
 
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
-
-
 def start_processes(stack: ExitStack, *processes: HaproxyProcess) -> None:
     for process in processes:
         stack.callback(process.stop)

@@ -282,9 +282,10 @@ def test_udp_flow_that_has_returned_to_its_first_gateway_keeps_its_first_backend
         assert flow.mapping == first
 
 
-def test_udp_flow_that_left_a_paused_agent_keeps_its_new_backend() -> None:
+@pytest.mark.parametrize("paused", [0, 1], ids=["old gateway", "new gateway"])
+def test_udp_flow_that_moved_while_an_agent_was_paused_keeps_its_new_backend(paused: int) -> None:
     with start(UDP, layouts=TWO_GATEWAYS) as world:
-        with fault(world, Fault.AGENT_PAUSED, world.gateways[0]):
+        with fault(world, Fault.AGENT_PAUSED, world.gateways[paused]):
             (flow,) = open_flows(world, 1)
             world.move_route(world.datacenters[1])
             flow.send_request()
@@ -304,18 +305,6 @@ def test_connection_survives_a_move_to_a_site_that_got_only_its_syn() -> None:
             assert world.datacenters[1].flows.get(flow.key)[STATE_OFFSET] == TcpState.SYN_SENT
             world.move_route(world.datacenters[1])
             assert not list_broken(world, [flow])
-
-
-def test_udp_flow_that_moved_to_a_paused_agent_keeps_its_new_backend() -> None:
-    with start(UDP, layouts=TWO_GATEWAYS) as world:
-        with fault(world, Fault.AGENT_PAUSED, world.gateways[1]):
-            (flow,) = open_flows(world, 1)
-            world.move_route(world.datacenters[1])
-            flow.send_request()
-            world.run_for(3)
-        world.run_for(SCAN_S)
-        assert not list_broken(world, [flow])
-        assert flow.mapping.server.datacenter is world.datacenters[1]
 
 
 def test_lost_site_resets_only_the_clients_that_send() -> None:

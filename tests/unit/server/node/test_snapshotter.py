@@ -29,7 +29,6 @@ from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import FrozenState
 from rocinante.storage import NodeStorage, open_disk_engine
 from rocinante.storage.engine import SnapshotWriter
-from rocinante.storage.types import SnapshotFile
 from tests.fuzz.manual_node import CONFIG
 from tests.support.memory_store import MemoryKeyStoreManager
 from tests.unit.state.harness import Driver
@@ -57,12 +56,13 @@ def run_snapshotter(
     applied: FakeApplyWorker,
     directory: Path,
     *,
-    compact_entries: int,
-    compact_bytes: int,
+    compact_entries: int = 100,
+    compact_bytes: int = MIB,
     max_log_ratio: float = 2.0,
     head_start: float = 0.0,
-    on_snapshot: Callable[[SnapshotFile, Callable[[bool], None]], None] = lambda _file, on_done: on_done(True),
+    written: SimpleQueue[Callable[[bool], None]] | None = None,
 ) -> Iterator[tuple[NodeStorage, Snapshotter]]:
+    """`written` receives the callback that reports each log compaction. Without it, a compaction ends at once."""
     engine = open_disk_engine(directory, NODE_IDENTITY)
     try:
         engine.log.load()
@@ -73,7 +73,7 @@ def run_snapshotter(
             AdmissionControl(replace(CONFIG, storage=storage)),
             max_log_ratio=lambda _size: max_log_ratio,
             head_start=head_start,
-            on_snapshot=on_snapshot,
+            on_snapshot=lambda _file, on_done: written.put(on_done) if written else on_done(True),
         )
         snapshotter.start()
         yield engine, snapshotter
@@ -95,7 +95,7 @@ def test_snapshot_records_membership_at_its_index(tmp_path: Path, joint: bool) -
         auto_leave=joint,
     )
     applied = FakeApplyWorker(config, members)
-    with run_snapshotter(applied, tmp_path / "data", compact_entries=100, compact_bytes=MIB) as (engine, snapshotter):
+    with run_snapshotter(applied, tmp_path / "data") as (engine, snapshotter):
         file = snapshotter.take_snapshot_file().result(60)
         assert file.meta == (7, 3, config)
         assert len(file.digest) == 32, "a requested snapshot must have a digest"
@@ -106,7 +106,7 @@ def test_snapshot_records_membership_at_its_index(tmp_path: Path, joint: bool) -
 def test_request_during_snapshot_gets_newer_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A backup must contain every write that was acknowledged before it was requested."""
     applied = FakeApplyWorker(MembershipConfig(), {})
-    with run_snapshotter(applied, tmp_path / "data", compact_entries=100, compact_bytes=MIB) as (engine, snapshotter):
+    with run_snapshotter(applied, tmp_path / "data") as (engine, snapshotter):
         create, requested = engine.snapshots.create, threading.Event()
 
         def delayed_create(meta: SnapshotMeta, *, compute_digest: bool = True) -> SnapshotWriter:
@@ -126,13 +126,7 @@ def test_snapshot_request_completes_only_after_log_compaction(tmp_path: Path) ->
     request."""
     written: SimpleQueue[Callable[[bool], None]] = SimpleQueue()
     applied = FakeApplyWorker(MembershipConfig(), {})
-    with run_snapshotter(
-        applied,
-        tmp_path / "data",
-        compact_entries=100,
-        compact_bytes=MIB,
-        on_snapshot=lambda _file, on_done: written.put(on_done),
-    ) as (_, snapshotter):
+    with run_snapshotter(applied, tmp_path / "data", written=written) as (_, snapshotter):
         first, second = snapshotter.take_snapshot(), snapshotter.take_snapshot()
         drop_first = written.get(timeout=60)
         drop_second = written.get(timeout=60)
@@ -166,10 +160,7 @@ def test_snapshot_threshold_scales_with_flow_table_size(
     monkeypatch.setattr(applied.state, "freeze", counting_freeze)
     with run_snapshotter(
         applied, tmp_path / "data", compact_entries=1000, compact_bytes=8 * MIB, max_log_ratio=ratio
-    ) as (
-        _,
-        snapshotter,
-    ):
+    ) as (_, snapshotter):
         for flows_mib, log_mib, taken in (
             (64, 7, False),
             (64, 1, True),
@@ -222,10 +213,7 @@ def test_schedule_offset_advances_first_snapshot_and_keeps_interval(tmp_path: Pa
     unsaved.state.disk_keys.is_in_snapshot = True
     with run_snapshotter(
         unsaved, tmp_path / "data", compact_entries=100, compact_bytes=1000 * MIB, head_start=0.25
-    ) as (
-        _,
-        snapshotter,
-    ):
+    ) as (_, snapshotter):
         for entries, taken in ((74, 0), (1, 1), (99, 1), (1, 2)):
             unsaved.applied += entries
             unsaved.on_entries(entries, entries)
@@ -245,9 +233,7 @@ def test_snapshot_throttle_sleeps_as_long_as_it_worked_up_to_maximum(
         pauses.append(timeout or 0.0)
         return False
 
-    with run_snapshotter(
-        FakeApplyWorker(MembershipConfig(), {}), tmp_path / "data", compact_entries=100, compact_bytes=MIB
-    ) as (_, snapshotter):
+    with run_snapshotter(FakeApplyWorker(MembershipConfig(), {}), tmp_path / "data") as (_, snapshotter):
         snapshotter._env = RuntimeEnv(monotonic=lambda: now_s)
         monkeypatch.setattr(snapshotter._stopped, "wait", record_pause)
         since = snapshotter._throttle(0.0)
@@ -278,13 +264,7 @@ def test_key_store_not_covered_by_snapshot_triggers_exactly_one_snapshot(
     written: SimpleQueue[Callable[[bool], None]] = SimpleQueue()
     keys = unsaved.state.disk_keys
     assert keys is not None
-    with run_snapshotter(
-        unsaved,
-        tmp_path / "data",
-        compact_entries=100,
-        compact_bytes=MIB,
-        on_snapshot=lambda _file, on_done: written.put(on_done),
-    ) as (_, snapshotter):
+    with run_snapshotter(unsaved, tmp_path / "data", written=written) as (_, snapshotter):
         unsaved.on_entries(1, 1)
         drop = written.get(timeout=60)
         unsaved.applied += 1
@@ -300,13 +280,7 @@ def test_node_takes_own_snapshot_after_receiving_one_from_leader(tmp_path: Path,
     written: SimpleQueue[Callable[[bool], None]] = SimpleQueue()
     keys = unsaved.state.disk_keys
     assert keys is not None
-    with run_snapshotter(
-        unsaved,
-        tmp_path / "data",
-        compact_entries=100,
-        compact_bytes=MIB,
-        on_snapshot=lambda _file, on_done: written.put(on_done),
-    ) as (engine, snapshotter):
+    with run_snapshotter(unsaved, tmp_path / "data", written=written) as (engine, snapshotter):
         engine.snapshots.create(SnapshotMeta(unsaved.applied, unsaved.applied_term, unsaved.config)).finish()
         snapshotter.take_snapshot_file()
         written.get(timeout=60)(True)
@@ -337,7 +311,7 @@ def test_final_snapshot_is_taken_if_replay_is_slow(
     driver = Driver(applied.state)
     for _ in range(10):
         driver.put(b"before", bytes(500_000))
-    with run_snapshotter(applied, tmp_path / "data", compact_entries=100, compact_bytes=MIB) as (engine, snapshotter):
+    with run_snapshotter(applied, tmp_path / "data") as (engine, snapshotter):
         for _ in range(puts):
             driver.put(b"key", bytes(value_bytes))
         snapshotter.take_shutdown_snapshot(60)
