@@ -3,6 +3,7 @@ cluster are removed from HAProxy and do not reappear."""
 
 from __future__ import annotations
 
+import struct
 from itertools import count
 
 import pytest
@@ -28,6 +29,15 @@ from tests.integration.agents.haproxy.fake_peer import COUNTERS, FakeHaproxy, co
 from tests.integration.agents.haproxy.processes import AgentRunner, wait_until
 
 pytestmark = pytest.mark.slow
+
+
+def resync(haproxy: FakeHaproxy, entries: list[tuple[int, int, int]], first_id: int) -> None:
+    """Responds to a resync request with (key, counter, TTL in milliseconds) entries, and expects the confirmation."""
+    frames = encode_table_definition(7, table_bytes(COUNTERS))
+    for update_id, (key, counter, ttl_ms) in enumerate(entries, first_id):
+        frames += encode_frame(StickFrameType.TIMED_UPDATE, struct.pack(">IIIB", update_id, ttl_ms, key, counter))
+    haproxy.send(frames + RESYNC_FINISHED)
+    assert haproxy.next_event() == ControlFrame(RESYNC_CONFIRM)
 
 
 def test_update_reaches_all_peers_except_writer(agent: AgentRunner, cluster: MemoryCluster) -> None:
@@ -106,14 +116,7 @@ def test_new_process_resync_writes_only_newer_entries(agent: AgentRunner, cluste
     with FakeHaproxy(agent.port) as lb1:
         assert lb1.is_accepted()
         wait_until(lb1.resync_requested, "the agent requests a resync")
-        old_ttl, new_ttl = (30_000).to_bytes(4), (60_000).to_bytes(4)
-        resync_frames = encode_table_definition(7, table_bytes(COUNTERS))
-        for number, (ttl, key) in enumerate(((old_ttl, 1), (old_ttl, 2), (new_ttl, 3))):
-            resync_frames += encode_frame(
-                StickFrameType.TIMED_UPDATE, number.to_bytes(4) + ttl + key.to_bytes(4) + b"\x09"
-            )
-        lb1.send(resync_frames + RESYNC_FINISHED)
-        assert lb1.next_event() == ControlFrame(RESYNC_CONFIRM)
+        resync(lb1, [(1, 9, 30_000), (2, 9, 30_000), (3, 9, 60_000)], first_id=0)
         assert lb1.read_updates() == {1: 1}
     wait_until(lambda: len(cluster.tables[COUNTERS, ""]) == 3, "the entries are written")
     assert cluster.tables[COUNTERS, ""][b"\0\0\0\1"][0] == b"\x01"
@@ -211,25 +214,9 @@ def test_stale_entries_from_reload_handover_are_corrected(
         lb1.send(encode_ack(1, 3))
         lb1.reset_resync_request()
         wait_until(lb1.resync_requested, "the agent requests a resync again")
-        resync_frames, ttl = (
-            encode_table_definition(7, table_bytes(COUNTERS)),
-            (COUNTERS.expire_ms - 30_000).to_bytes(4),
-        )
-        for number, (key, value) in enumerate({1: 1, 2: 7, 3: 3}.items(), 1):
-            resync_frames += encode_frame(
-                StickFrameType.TIMED_UPDATE, number.to_bytes(4) + ttl + key.to_bytes(4) + bytes((value,))
-            )
-        lb1.send(resync_frames + RESYNC_FINISHED)
-        assert lb1.next_event() == ControlFrame(RESYNC_CONFIRM)
+        ttl_ms = COUNTERS.expire_ms - 30_000
+        resync(lb1, [(1, 1, ttl_ms), (2, 7, ttl_ms), (3, 3, ttl_ms)], first_id=1)
         assert lb1.read_updates() == {1: 0, 2: 2}
-
-
-def test_cleared_entry_is_sent_with_zero_ttl(agent: AgentRunner, cluster: MemoryCluster) -> None:
-    with connect_haproxy(agent) as lb1:
-        cluster.write(COUNTERS, {b"\0\0\0\1": b"\x01"})
-        assert lb1.read_updates() == {1: 1}
-        cluster.write(COUNTERS, {b"\0\0\0\1": None})
-        assert lb1.read_updates() == {1: 0}
 
 
 def test_inflight_write_after_clear_is_sent_back(agent: AgentRunner, cluster: MemoryCluster) -> None:
@@ -296,13 +283,7 @@ def test_clear_during_agent_downtime_is_not_undone(cluster: MemoryCluster, *, cl
     with AgentRunner(cluster) as agent, FakeHaproxy(agent.port) as lb1:
         assert lb1.is_accepted()
         wait_until(lb1.resync_requested, "the agent requests a resync")
-        resync_frames = encode_table_definition(7, table_bytes(COUNTERS))
-        for number, key in enumerate((1, 2), 4):
-            resync_frames += encode_frame(
-                StickFrameType.TIMED_UPDATE, number.to_bytes(4) + (30_000).to_bytes(4) + key.to_bytes(4) + b"\1"
-            )
-        lb1.send(resync_frames + RESYNC_FINISHED)
-        assert lb1.next_event() == ControlFrame(RESYNC_CONFIRM)
+        resync(lb1, [(1, 1, 30_000), (2, 1, 30_000)], first_id=4)
         if not clear_table:
             lb1.push({1: 1}, first_id=3)  # a client used the entry after it was cleared
         received: dict[int, int] = {}

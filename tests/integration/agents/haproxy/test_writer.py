@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future
-from functools import wraps
 
 from rocinante.agents.haproxy.cluster import AgedEntry, ChangeListener, StickWriteBatch
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
@@ -14,6 +13,7 @@ from rocinante.agents.haproxy.writer import PendingUpdateBatch, StickTableWriter
 from rocinante.state.stick_tables.rows import next_clear_stamp
 from rocinante.stick_tables import StickTable
 from tests.integration.agents.haproxy.fake_peer import COUNTERS
+from tests.support.event_loop import on_event_loop
 
 KEY_1, KEY_2, KEY_3 = b"\0\0\0\1", b"\0\0\0\2", b"\0\0\0\3"
 UNATTRIBUTED = (None, frozenset[bytes]())
@@ -71,15 +71,7 @@ class ManualWriter(StickTableWriter):
         await self.run_loop()
 
 
-def run_in_event_loop(test: Callable[[], Coroutine[None, None, None]]) -> Callable[[], None]:
-    @wraps(test)
-    def run() -> None:
-        asyncio.run(test())
-
-    return run
-
-
-@run_in_event_loop
+@on_event_loop
 async def test_successive_clears_keep_separate_stamps() -> None:
     """Otherwise the cluster would treat the second clear as one that the writer had not seen."""
     writer, peer = ManualWriter(), HaproxyPeer("lb1", "1")
@@ -92,7 +84,7 @@ async def test_successive_clears_keep_separate_stamps() -> None:
     assert (writer.seen_stamps[KEY_1], writer.seen_stamps[KEY_2]) == (first, second)
 
 
-@run_in_event_loop
+@on_event_loop
 async def test_watch_event_completes_batch_despite_lost_response() -> None:
     writer, other = ManualWriter(), ManualWriter()
     for table_writer in writer, other:
@@ -107,7 +99,7 @@ async def test_watch_event_completes_batch_despite_lost_response() -> None:
     assert not writer.pending_count
 
 
-@run_in_event_loop
+@on_event_loop
 async def test_partially_applied_batch_does_not_complete_next() -> None:
     """The next batch has the same data for the remaining entry, but is not committed yet."""
     writer, peer = ManualWriter(), HaproxyPeer("lb1", "1")
@@ -122,7 +114,7 @@ async def test_partially_applied_batch_does_not_complete_next() -> None:
     assert not writer.pending_count
 
 
-@run_in_event_loop
+@on_event_loop
 async def test_own_write_is_resent_after_local_conflict() -> None:
     """The second HAProxy received the first write after it had pushed its own."""
     writer, first, second = ManualWriter(), HaproxyPeer("lb1", "1"), HaproxyPeer("lb2", "1")
@@ -133,7 +125,7 @@ async def test_own_write_is_resent_after_local_conflict() -> None:
     assert writer.identify_change_author(*writer.last_batch) == (second, {KEY_1})
 
 
-@run_in_event_loop
+@on_event_loop
 async def test_conflicting_write_is_resent_after_several_batches() -> None:
     """Writes that follow different clears go into separate batches."""
     writer, first, second = ManualWriter(), HaproxyPeer("lb1", "1"), HaproxyPeer("lb2", "1")
@@ -147,7 +139,7 @@ async def test_conflicting_write_is_resent_after_several_batches() -> None:
     assert writer.identify_change_author(*writer.last_batch) == (second, {KEY_1})
 
 
-@run_in_event_loop
+@on_event_loop
 async def test_batch_contains_entries_of_one_named_peer() -> None:
     """Another agent that serves the same HAProxy must not send it its own entries."""
     writer, first, second = ManualWriter(), HaproxyPeer("lb1", "1"), HaproxyPeer("lb2", "1")
@@ -163,7 +155,7 @@ async def test_batch_contains_entries_of_one_named_peer() -> None:
     assert not writer.pending_count
 
 
-@run_in_event_loop
+@on_event_loop
 async def test_batching_preserves_write_order_per_key() -> None:
     writer, first, second = ManualWriter(), HaproxyPeer("lb1", "1"), HaproxyPeer("lb2", "1")
     for peer, key, count in ((first, KEY_1, 1), (second, KEY_2, 2), (first, KEY_2, 3), (first, KEY_3, 4)):
@@ -177,7 +169,7 @@ async def test_batching_preserves_write_order_per_key() -> None:
     assert written == [{KEY_1: b"\1"}, {KEY_2: b"\2"}, {KEY_2: b"\3", KEY_3: b"\4"}]
 
 
-@run_in_event_loop
+@on_event_loop
 async def test_counting_peer_is_sent_only_final_state() -> None:
     """Sending HAProxy an older state of its own would lose counts, and its last write would not restore them."""
     writer, peer = ManualWriter(), HaproxyPeer("lb1", "1")
@@ -194,7 +186,7 @@ async def test_counting_peer_is_sent_only_final_state() -> None:
     )
 
 
-@run_in_event_loop
+@on_event_loop
 async def test_delayed_entry_yields_only_to_later_write_of_another_writer() -> None:
     writer, peer = ManualWriter(), HaproxyPeer("lb1", "1")
     await writer.run_loop(PendingUpdateBatch(peer, {KEY_1: b"\1"}))
