@@ -261,16 +261,15 @@ class BulkFlowLookup:
         is_found: NDArray[np.bool_] = self._statuses % VARIABLE_RECORD_FLAG == self._origins[origin]
         return is_found
 
-    def get_value(self, position: int) -> bytes:
-        """Returns the value that was found for the key at `position`."""
-        return self._overflow.get(position) or bytes(self._slots[position].tobytes())
+    def get_values(self, positions: I64) -> list[bytes]:
+        """Returns the values that were found for the keys at `positions`."""
+        values: list[bytes] = self._slots[positions].tolist()
+        return list(map(self._overflow.get, positions.tolist(), values)) if self._overflow else values
 
     def iter_flows(self) -> Iterator[tuple[bytes, StoredFlow]]:
         """Iterates over (key, flow) for each flow that was found."""
         positions = np.flatnonzero(self._statuses)
-        keys, values = self._keys[positions].tolist(), self._slots[positions].tolist()
-        if self._overflow:
-            values = list(map(self._overflow.get, positions.tolist(), values))
+        keys, values = self._keys[positions].tolist(), self.get_values(positions)
         origins = map(["", *self._origins].__getitem__, (self._statuses[positions] % VARIABLE_RECORD_FLAG).tolist())
         flows = map(tuple.__new__, repeat(StoredFlow), zip(origins, keys, values, strict=True))
         return zip(keys, flows, strict=True)

@@ -58,9 +58,10 @@ class ReassignmentDetector:
             moved.update(_iter_moved_flows(keys, before, after))
             # A write with a deadline in the past ends the flow at once, so only a read without a time returns it.
             is_ended = (before.get_statuses_and_values()[0] != 0) & (after.get_statuses_and_values()[0] == 0)
-            for position in np.flatnonzero(is_ended).tolist():
-                ended = self._tables.get(keys[position].tobytes(), 0, "")
-                if ended is not None and unpack_backend(before.get_value(position)) is not None:
+            positions = np.flatnonzero(is_ended)
+            for key, old in zip(keys[positions].tolist(), before.get_values(positions), strict=True):
+                ended = self._tables.get(key, 0, "")
+                if ended is not None and unpack_backend(old) is not None:
                     moved[ended.key] = ended.value
         return change._replace(reassigned=_encode_batch(moved) if moved else b"")
 
@@ -128,11 +129,12 @@ def _iter_moved_flows(keys: RawArray, before: BulkFlowLookup, after: BulkFlowLoo
     """Yields the key and new value of each flow that both lookups found with different assignments."""
     old_statuses, old_slots = before.get_statuses_and_values()
     new_statuses, new_slots = after.get_statuses_and_values()
-    is_shortened = _mask_shortened(old_slots, new_slots)
-    for position in np.flatnonzero((old_statuses != 0) & (new_statuses != 0)).tolist():
-        value = after.get_value(position)
-        if is_shortened[position] or not have_same_backend(before.get_value(position), value):
-            yield keys[position].tobytes(), value
+    positions = np.flatnonzero((old_statuses != 0) & (new_statuses != 0))
+    shortened = _mask_shortened(old_slots, new_slots)[positions].tolist()
+    columns = keys[positions].tolist(), before.get_values(positions), after.get_values(positions), shortened
+    for key, old, new, is_shortened in zip(*columns, strict=True):
+        if is_shortened or not have_same_backend(old, new):
+            yield key, new
 
 
 def _encode_batch(values: dict[bytes, bytes]) -> bytes:

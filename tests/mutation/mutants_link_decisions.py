@@ -105,7 +105,7 @@ LINK_DECISIONS: Final = (
     rule_mutant(
         "W5",
         "a shortened deadline is not reported",
-        ("tables/reassignments.py", "if is_shortened[position] or not", "if not"),
+        ("tables/reassignments.py", "if is_shortened or not", "if not"),
         test=f"{_STREAM_TESTS}::test_shortened_lifetime_is_reported_if_flow_has_backend",
     ),
     rule_mutant(
