@@ -105,7 +105,8 @@ class UpdateRules:
         written: dict[bytes, bytes] = {}
         is_explicit: dict[bytes, bool] = {}
         has_held_deadline = False
-        origin, deadline, now = self._origin, self._deadline, self._now
+        origin = self._origin
+        deadline, now = self._deadline, self._now
         for position, (key, requested) in enumerate(records):
             old = live[key]
             if not (self.if_absent if old is None else self._if_present or self._is_replaceable(old[2])):

@@ -21,7 +21,7 @@ LINK_DECISIONS: Final = (
     rule_mutant(
         "W1",
         "a delayed write replaces a later record",
-        (_UPDATE, "latest_ms = times_ms(live.value)[1] if", "latest_ms = 0 if"),
+        (_UPDATE, "latest_ms = times_ms(live[2])[1] if", "latest_ms = 0 if"),
         test=f"{_WRITE_TESTS}::test_delayed_write_loses_to_later_decision",
     ),
     rule_mutant(
