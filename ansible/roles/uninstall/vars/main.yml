@@ -63,7 +63,7 @@ uninstall_units:
   - rocinante@*.service
   - rocinante.target
 uninstall_directories: >-
-  {{ ['/etc/rocinante', '/var/cache/rocinante']
+  {{ ['/etc/rocinante', '/var/cache/rocinante', '/run/rocinante-proxy']
      + (['/var/lib/rocinante', '/var/log/rocinante', '/var/lib/rocinante-affinity', '/var/lib/private/rocinante-affinity',
          '/var/cache/rocinante-routes', '/var/lib/rocinante-ratelimit', '/var/lib/private/rocinante-ratelimit',
          '/var/lib/rocinante-conntrack', '/var/lib/private/rocinante-conntrack', '/var/lib/rocinante-ipvs']
