@@ -51,6 +51,10 @@ class SystemdHost:
 
         wait_until(predicate, describe, timeout_s=WAIT_TIMEOUT_S, poll_s=0.2)
 
+    def wait_for_leadership(self) -> None:
+        """A unit's start does not wait for an election, because the other nodes may start later."""
+        self.wait(lambda: self.unit_property("StatusText").startswith("leader, term "), "the node is the leader")
+
     def wait_for_restart(self, pid: str) -> None:
         self.wait(
             lambda: self.unit_property("ActiveState") == "active" and self.unit_property("MainPID") not in ("0", pid),

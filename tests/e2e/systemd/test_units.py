@@ -28,10 +28,8 @@ ATTEMPTS_MAX = 5
 
 def test_start_waits_for_readiness_and_reports_status(host: SystemdHost) -> None:
     host.sh(f"systemctl enable {UNIT}; systemctl start {UNIT}")
-    assert "not ready" not in host.sh("curl -s 127.0.0.1:8001/v1/role || rocinante -c 127.0.0.1:25001 status")
-    host.wait(
-        lambda: host.unit_property("StatusText").startswith("leader, term "), "the status line reports the leader role"
-    )
+    assert re.match(r"\w+, term ", host.unit_property("StatusText"))
+    host.wait_for_leadership()
     assert ", leader node1, commit " in host.unit_property("StatusText")
 
 
@@ -108,8 +106,10 @@ def test_unit_starts_from_restored_snapshot(host: SystemdHost) -> None:
     restore = "rocinante snapshot restore /var/tmp/b.snap --config /etc/rocinante/rocinante.yaml --name node1"
     host.sh(f"rocinante -c 127.0.0.1:25001 snapshot save /var/tmp/b.snap; systemctl stop {UNIT}")
     host.sh(f"{restore} --lineage second --force; systemctl start {UNIT}")
+    host.wait_for_leadership()
     assert "second" in host.sh("rocinante -c 127.0.0.1:25001 -o json status")
     host.sh(f"systemctl stop {UNIT}; rm -r /var/lib/rocinante/*; {restore} --lineage third; systemctl start {UNIT}")
+    host.wait_for_leadership()
     assert "third" in host.sh("rocinante -c 127.0.0.1:25001 -o json status")
     assert host.sh("rocinante -c 127.0.0.1:25001 kv get --raw greeting; ls /var/lib/rocinante") == "hellonode1"
 
