@@ -48,8 +48,8 @@ def main() -> int:
             pods.scale(3)
             pods.wait_ready()
             pods.wait(lambda: "begun" in api.config_map_data, "the ConfigMap records the bootstrap")
-        os.environ["ROCINANTE_TOKEN"] = token = pods.execute(0, "rocinante", "secret", "token").strip()
-        secret_data["rocinante-haproxy"] = {"token": token}
+        os.environ["ROCINANTE_TOKEN"] = pods.execute(0, "rocinante", "secret", "token").strip()
+        secret_data["rocinante-haproxy"] = {"token": add_agent_caller(pods)}
         urls = [f"https://{pods.host_name(ordinal)}:8001" for ordinal in range(3)]
         with (
             timed_step("a 1.3 MB value is written over REST, which spools it to a file"),
@@ -61,6 +61,13 @@ def main() -> int:
     with timed_step("a node runs without Kubernetes"):
         check_standalone_node(directory)
     return 0
+
+
+def add_agent_caller(pods: FakeStatefulSet) -> str:
+    """Returns a token with the manual's permission for the agent. The nodes accept it after their next start."""
+    entry = pods.execute(0, "rocinante", "access", "token", "haproxy", "--may", "sticks: write", "--save", "/tmp/token")
+    find_object(pods.objects, "ConfigMap", "rocinante-config")["data"]["access.yaml"] = entry
+    return pods.execute(0, "cat", "/tmp/token").strip()
 
 
 def check_restore(pods: FakeStatefulSet, connect: Callable[[], Client]) -> None:
