@@ -6,8 +6,7 @@ An invalid message raises InvalidArgument with the path of the field in the mess
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument
@@ -33,6 +32,7 @@ from rocinante.flows.key import unmap_key
 from rocinante.formats import flow_objects
 from rocinante.pb.v1 import flow_pb2 as pb
 
+_T = TypeVar("_T")
 _SMALL_IPV4_HEADERS: Final = {
     HEADER_BYTES + count * PAIRS[BatchKind.V4].size: build_batch(BatchKind.V4, count, ()) for count in range(1, 17)
 }
@@ -112,7 +112,7 @@ def record_to_message(record: FlowRecord, origin: str = "") -> pb.FlowRecord:
 
 def encode_objects(request: pb.PutFlowsRequest | pb.UpdateFlowsRequest) -> bytes:
     """Encodes the `flows` of a request that has no `batch`, like `encode_put_batch`."""
-    return _encode_one_batch(len(request.flows), partial(flow_objects.encode_batch, request), "flows")
+    return _encode_one_batch(len(request.flows), flow_objects.encode_batch, request, "flows")
 
 
 def encode_put_batch(records: Sequence[FlowRecord], field_path: str = "flows") -> bytes:
@@ -121,14 +121,14 @@ def encode_put_batch(records: Sequence[FlowRecord], field_path: str = "flows") -
 
     Raises InvalidArgument if a record cannot be encoded, if there are no records, or if they do not fit into one
     batch."""
-    return _encode_one_batch(len(records), partial(encode_single_batch, records), field_path)
+    return _encode_one_batch(len(records), encode_single_batch, records, field_path)
 
 
-def _encode_one_batch(count: int, encode: Callable[[], bytes], field_path: str) -> bytes:
+def _encode_one_batch(count: int, encode: Callable[[_T], bytes], flows: _T, field_path: str) -> bytes:
     if not 1 <= count <= limits.FLOW_BATCH_RECORDS_MAX:
         raise InvalidArgument(field_path, f"must contain 1 to {limits.FLOW_BATCH_RECORDS_MAX} flows, got {count}")
     try:
-        batch = encode()
+        batch = encode(flows)
     except FlowError as error:
         raise to_invalid_argument(error, field_path) from None
     if len(batch) > limits.FLOW_BATCH_BYTES_MAX:

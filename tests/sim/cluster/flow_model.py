@@ -13,7 +13,7 @@ from math import inf
 from typing import Any, Final
 
 from rocinante.flows.value import widen_value
-from rocinante.server.api.handlers.flow_updates import iter_live_entries
+from rocinante.server.api.handlers.flow_updates import list_live_entries
 from rocinante.state.command import CommandKind
 from rocinante.state.flow_update import ExistenceCondition, decode_flow_update
 
@@ -86,7 +86,7 @@ class FlowModel:
         outcome = bytes(applied), [live and (live[0], widen_value(live[1])) for live in expected]
         actual = (
             response.applied,
-            [live and (live.origin, widen_value(live.value)) for live in iter_live_entries(response)],
+            [live and (live.origin, widen_value(live.value)) for live in list_live_entries(response)],
         )
         return (
             "" if actual == outcome else f"the conditional write in entry {index} returned {actual}, expected {outcome}"

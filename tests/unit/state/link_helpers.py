@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch, times_ms, unpack_record
 from rocinante.flows.batch import encode_single_batch
-from rocinante.server.api.handlers.flow_updates import iter_live_entries
+from rocinante.server.api.handlers.flow_updates import list_live_entries
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.state.command import AppliedEntry, CommandKind
 from rocinante.state.datacenter_links.commands import (
@@ -101,7 +101,7 @@ def apply_update(cluster, options, records, origin="dc2"):
     response = cluster.do(CommandKind.FLOW_UPDATE, encode_flow_update(options, encode_put(origin, batch)))
     return [
         (bool(applied), entry and entry.origin, entry and unpack_record(entry.key, entry.value))
-        for applied, entry in zip(response.applied, iter_live_entries(response), strict=True)
+        for applied, entry in zip(response.applied, list_live_entries(response), strict=True)
     ]
 
 

@@ -12,7 +12,7 @@ from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowFlag, TcpState, packed, times_ms
 from rocinante.flows.batch import encode_single_batch
 from rocinante.flows.timeouts import NO_DEADLINE, TIMEOUT_NAMES, TimeoutTable
-from rocinante.server.api.handlers.flow_updates import UpdateEncoder, UpdateFlowsRequestOptions, iter_live_entries
+from rocinante.server.api.handlers.flow_updates import UpdateEncoder, UpdateFlowsRequestOptions, list_live_entries
 from rocinante.server.api.handlers.flows import encode_put_body
 from rocinante.state.command import CommandKind
 from rocinante.state.flow_lifetimes import UpdateLifetimes
@@ -60,7 +60,7 @@ def update(cluster, *arguments):
     """Applies an update, and returns the set of the resulting deadlines."""
     response = cluster.do(CommandKind.FLOW_UPDATE, encode(cluster, *arguments))
     assert all(response.applied)
-    return {times_ms(entry.value)[0] for entry in iter_live_entries(response)}
+    return {times_ms(entry.value)[0] for entry in list_live_entries(response)}
 
 
 def cluster_with(records):

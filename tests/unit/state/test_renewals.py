@@ -11,7 +11,7 @@ from rocinante.flows.extensions import build_cut_batch, is_cut
 from rocinante.flows.field_mask import FieldMask
 from rocinante.flows.filter import BackendMatch
 from rocinante.pb.v1 import flow_pb2
-from rocinante.server.api.handlers.flow_updates import iter_live_entries
+from rocinante.server.api.handlers.flow_updates import list_live_entries
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import LinkSourceState, encode_link_takeover
 from rocinante.state.datacenter_links.recovery import FlowRecoveryStep, encode_link_recover
@@ -127,7 +127,7 @@ class Sites:
             entries = machine.get_flows(self.keys, now_ms)
             assert entries == [machine.get_flows([key], now_ms)[0] for key in self.keys]
             packed = machine.lookup_packed_flows(b"".join(self.keys), now_ms)._asdict()
-            assert list(iter_live_entries(flow_pb2.UpdateFlowsResponse(packed=packed))) == entries
+            assert list_live_entries(flow_pb2.UpdateFlowsResponse(packed=packed)) == entries
             live = set(entries) - {None}
             assert sorted(machine.list_flows(assigned, 100, b"", now_ms).flows) == sorted(live)
             assert machine.count_matching_flows(assigned, now_ms) == len(live)

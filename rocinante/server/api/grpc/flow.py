@@ -130,8 +130,8 @@ class FlowService(GrpcService):
         response.history = self._state.history_token(response.index)
         if encoded_batch:
             return response
-        expand = partial(expand_results, response.SerializeToString())
-        return expand() if len(request.flows) <= flows.INLINE_FLOWS_MAX else await ctx.offload(expand)
+        expand = partial(expand_results, [response.SerializeToString()])
+        return (expand() if len(request.flows) <= flows.INLINE_FLOWS_MAX else await ctx.offload(expand))[0]
 
     def _publish_before_commit(self, reader: str, body: bytes) -> None:
         """Sends the flows of a small write to watches before it is committed. `body` is the body of its command."""

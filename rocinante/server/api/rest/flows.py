@@ -373,7 +373,7 @@ def _apply_flow_update(ctx: RestContext, body: bytes, options: flow_updates.Upda
         _wait_applied(ctx, result.index, remote_datacenter, deadline_s)
     results = [
         {"applied": bool(applied)} | ({"flow": _flow_entry_to_json(entry)} if entry else {})
-        for applied, entry in zip(result.applied, flow_updates.iter_live_entries(result), strict=True)
+        for applied, entry in zip(result.applied, flow_updates.list_live_entries(result), strict=True)
     ]
     return json_response({"records": result.records, "index": result.index, "results": results}, index=result.index)
 

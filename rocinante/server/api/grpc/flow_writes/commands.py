@@ -6,7 +6,7 @@ command prefix per round."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
@@ -121,27 +121,37 @@ class ResponseEncoder:
     def __init__(self, index: int, leader: int, history: bytes) -> None:
         self._update_fields = pb.UpdateFlowsResponse(index=index, leader=leader, history=history).SerializeToString()
         self._new_deletion = partial(pb.DeleteFlowsResponse, index=index, leader=leader, history=history)
-        self._deletions: dict[bytes, bytes] = {}
+        self._deletions: dict[bytes, bytes | RocinanteError] = {}
 
-    def encode(self, path: str, outcome: CommandResult, has_objects: bool) -> bytes:
-        """Returns the response of the method `path`, in the form of the request. Raises the command's error."""
-        if isinstance(outcome, bytes):
-            if path is UPDATE_PATH and outcome[0] == UPDATE_OUTCOME_TAG:
-                response = outcome[1:] + self._update_fields
-                return expand_results(response) if has_objects else response
-            if path is DELETE_PATH:
-                if outcome not in self._deletions:
-                    self._deletions[outcome] = self._encode_value(path, outcome)
-                return self._deletions[outcome]
-        response = self._encode_value(path, outcome)
-        return expand_results(response) if has_objects and path is UPDATE_PATH else response
+    def encode(
+        self, forms: Iterable[tuple[str, bool]], outcomes: Iterable[CommandResult]
+    ) -> list[bytes | RocinanteError]:
+        """Returns the response or the error of each command. A *form* is the method of a request, and whether its flows
+        were objects."""
+        responses: list[bytes | RocinanteError] = []
+        unexpanded: dict[int, bytes] = {}
+        for (path, has_objects), outcome in zip(forms, outcomes, strict=True):
+            if not isinstance(outcome, bytes):
+                response = self._encode_value(path, outcome)
+            elif path is UPDATE_PATH:
+                is_response = outcome[0] == UPDATE_OUTCOME_TAG
+                response = outcome[1:] + self._update_fields if is_response else self._encode_value(path, outcome)
+            elif not (response := self._deletions.get(outcome, b"")):
+                response = self._deletions[outcome] = self._encode_value(path, outcome)
+            if has_objects and path is UPDATE_PATH and isinstance(response, bytes):
+                unexpanded[len(responses)] = response
+            responses.append(response)
+        if unexpanded:
+            for position, response in zip(unexpanded, expand_results(unexpanded.values()), strict=True):
+                responses[position] = response
+        return responses
 
-    def _encode_value(self, path: str, outcome: CommandResult) -> bytes:
+    def _encode_value(self, path: str, outcome: CommandResult) -> bytes | RocinanteError:
         value = decode_outcome_if_encoded(outcome)
         if isinstance(value, RocinanteError):
-            raise value
+            return value
         if path is UPDATE_PATH and isinstance(value, pb.UpdateFlowsResponse):
             return value.SerializeToString() + self._update_fields
         if path is DELETE_PATH and isinstance(value, int):
             return self._new_deletion(deleted=value).SerializeToString()
-        raise InvalidArgument(*flows.REUSED_SEQ_ERROR)
+        return InvalidArgument(*flows.REUSED_SEQ_ERROR)

@@ -53,6 +53,7 @@ _Member = tuple[WriteSource, QueuedRequest, str, int, bool, SessionCommand]
 """A request of a round: its source, itself, its method, its `seq`, whether it has objects, and its command."""
 _Guard = Callable[[QueuedRequest, UsualRequest, CommandTemplate], bool]
 _get_request: Final = itemgetter(1)
+_get_form: Final = itemgetter(2, 4)
 _get_command: Final = itemgetter(5)
 
 
@@ -281,15 +282,16 @@ class FlowWriteScheduler:
         encoder = ResponseEncoder(outcome.index, shared.leader.status().leader, history)
         results: Any = outcome.result
         members, succeeded = finished.members, finished.counts.copy()
-        for (source, request, path, seq, has_objects, _), result in zip(members, results, strict=True):
-            try:
-                source.respond(seq, path, encoder.encode(path, result, has_objects), self._trailer)
-            except RocinanteError as error:
-                if (pending := self._auditor.remove(request)) and error.may_have_happened:
-                    self._auditor.record_unknown_outcome(pending)
-                self._stats[path].record_completion(error.code.value, latency_s)
-                self._fail(source, seq, error)
-                succeeded[path] -= 1
+        responses = encoder.encode(map(_get_form, members), results)
+        for (source, request, path, seq, _, _), response in zip(members, responses, strict=True):
+            if isinstance(response, bytes):
+                source.respond(seq, path, response, self._trailer)
+                continue
+            if (pending := self._auditor.remove(request)) and response.may_have_happened:
+                self._auditor.record_unknown_outcome(pending)
+            self._stats[path].record_completion(response.code.value, latency_s)
+            self._fail(source, seq, response)
+            succeeded[path] -= 1
         for path, count in succeeded.items():
             self._stats[path].record_completion(GrpcStatus.OK.name, latency_s, count)
         if finished.is_audited:
