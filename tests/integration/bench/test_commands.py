@@ -18,7 +18,6 @@ SHORT_RUNS = (
     "compare --rounds=1 --seconds=0.2 --warm-up=0.1 --scenarios=writer --tls --baseline=.",
     "connections --rounds=1 --connections=200 --seconds=1 --cpu-seconds=1",
     "flow_table --flows=2000",
-    "idle_agent --runs=1",
     "ipvs --entries=2000",
     "keys --rounds=1 --seconds=0.2 --in-flight=10 --operations=put,get,txn,lease --watch",
     "keys --rounds=1 --seconds=0.2 --in-flight=10 --operations=txn --watch --tls --baseline=.",
@@ -42,7 +41,6 @@ COVERED_BY_OTHER_TESTS = {
     "goals": "test_smoke.py",
     "sessions": "test_sessions.py",
 }
-NEEDS_HOSTS = {"playbook_run"}
 
 
 @pytest.mark.extended
@@ -62,6 +60,6 @@ def test_every_documented_benchmark_has_a_short_run():
     pages = [*(ROOT / "docs").rglob("*.md"), ROOT / "tests/benchmarks/README.md"]
     documented = {name for page in pages for name in re.findall(r"-m tests\.benchmarks\.(\w+)", page.read_text())}
     listed = {command.split()[0] for command in SHORT_RUNS + SHORT_RUNS_AS_ROOT}
-    assert documented == listed | set(COVERED_BY_OTHER_TESTS) | NEEDS_HOSTS
+    assert documented == listed | set(COVERED_BY_OTHER_TESTS)
     for name, file in COVERED_BY_OTHER_TESTS.items():
         assert re.search(rf'(benchmarks\.|benchmarks import |\("){name}\b', Path(__file__).with_name(file).read_text())
