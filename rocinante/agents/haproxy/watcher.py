@@ -74,13 +74,15 @@ class StickTableWatcher:
         self._last_sum_s = 0.0
         self.has_all_tables = False
         """Whether the agent has loaded all of the cluster's tables. It keeps them if the watch is lost."""
-        self._watch_error = "the cluster has not responded yet"
+        self._watch_error = ""
 
     @property
     def problem(self) -> str:
         """Reason why the agent is not receiving the cluster's changes, or "" if it is receiving them and has all
         tables."""
-        return self._watch_error or ("" if self._cluster is None else self._cluster.watch_problem)
+        if self._cluster is None or not self.has_all_tables:
+            return self._watch_error or "the cluster has not responded yet"
+        return self._watch_error or self._cluster.watch_problem
 
     def start_watch(self, cluster: StickTableCluster) -> None:
         """Starts watching `cluster` in place of the previous connection."""
@@ -115,7 +117,7 @@ class StickTableWatcher:
             self._apply_table_clear(change, now_ms)
         elif change.kind is None:
             if not self._watch_error:
-                log.warning("lost the watch on the cluster; HAProxy keeps its entries: %s", change.problem)
+                log.warning("cannot watch the cluster; HAProxy keeps its entries: %s", change.problem)
             self._watch_error = change.problem
             return
         elif change.kind is EventKind.RESET:

@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 from rocinante.agents.errors import AgentError
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.agent import HaproxyAgent, HaproxyAgentOptions
-from rocinante.agents.haproxy.cluster import ClientStickTableCluster
+from rocinante.agents.haproxy.cluster import ChangeListener, ClientStickTableCluster, WatchedTableChange
 from rocinante.agents.progress import ProgressPrinter
 from rocinante.agents.runner import AgentDriver
 from rocinante.cli.agent.haproxy import app
@@ -68,6 +68,17 @@ def test_unavailable_cluster_delays_notification_until_timeout(systemd: socket.s
             pass
         assert not agent.metrics.ready
         cluster.watch_paused.clear()
+
+
+def test_agent_logs_why_its_first_watch_fails(caplog: pytest.LogCaptureFixture) -> None:
+    class RejectingCluster(MemoryCluster):
+        def start_watch(self, listener: ChangeListener) -> None:
+            for _ in range(2):
+                listener(WatchedTableChange(None, problem="invalid token"))
+
+    with AgentRunner(RejectingCluster(), wait_ready=False):
+        wait_until(lambda: "invalid token" in caplog.text)
+    assert caplog.text.count("invalid token") == 1
 
 
 def run_ready_command(*options: str) -> tuple[int, str]:
