@@ -86,10 +86,8 @@ class AgentCheckServer:
             raise AgentError(f"--agent-check {self._listen}: {error.strerror or error}") from None
         self._services = {name: self._create_responder(name, saved[name]) for name in saved}
         self._server = server
-        self._tasks = [
-            asyncio.create_task(work)
-            for work in (self._count_connections(), self._register_unreported(), self._withdraw_abandoned())
-        ]
+        loops = self._count_connections, self._probe_returning, self._register_unreported, self._withdraw_abandoned
+        self._tasks = [asyncio.create_task(run()) for run in loops]
 
     def _create_responder(self, name: str, saved: SavedServers) -> ServiceResponder:
         service = ServiceResponder(self._client, name, self._identity, saved, self._options)
@@ -223,6 +221,20 @@ class AgentCheckServer:
                 for counter in counters:
                     counter.record_scan(found, started_s)
             await asyncio.sleep(compute_scan_pause(cpu_s))
+
+    async def _probe_returning(self) -> None:
+        while True:
+            await asyncio.sleep(constants.PROBE_INTERVAL_S)
+            services = self._services.values()
+            await asyncio.gather(*(self._probe(item, address) for item in services for address in item.returning))
+
+    async def _probe(self, service: ServiceResponder, address: str) -> None:
+        backend = _parse_backend(address)
+        with suppress(OSError):  # includes TimeoutError
+            async with asyncio.timeout(constants.PROBE_TIMEOUT_S):
+                _, writer = await asyncio.open_connection(backend.host, backend.port)
+            writer.close()
+            service.returning.discard(address)
 
     async def _register_unreported(self) -> None:
         while True:

@@ -139,6 +139,9 @@ AGENT_CHECK_REPEAT_S: Final = 30.0
 AGENT_CHECK_MARKER_MS: Final = 86_400_000
 """Time after an `enable` in which `ready` is sent to a server that the agent does not remember."""
 AGENT_CHECK_PUBLISH_S: Final = 0.2
+PROBE_INTERVAL_S: Final = 1.0
+"""Pause between the attempts to connect to a backend that has returned to service."""
+PROBE_TIMEOUT_S: Final = 3.0
 AGENT_CHECK_SERVICES_MAX: Final = 64
 AGENT_CHECK_SERVERS_MAX: Final = 1024
 WITHDRAW_WAIT_S: Final = 0.5

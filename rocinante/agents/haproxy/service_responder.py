@@ -37,6 +37,10 @@ class ServiceResponder:
         self._options = options
         self.servers = CheckedServers(saved, time.monotonic())
         self.report = PlanReport()
+        self._out_of_service: set[str] = set()
+        self.returning: set[str] = set()
+        """The backends that are in service again, but have not accepted a connection since. HAProxy does not share the
+        results of its checks, so a deployment would otherwise go on after a backend that did not start."""
         self._connect(client)
 
     def _connect(self, client: Client) -> None:
@@ -58,9 +62,15 @@ class ServiceResponder:
         plan = servers.get_plan(view)
         names = servers.list_stick_servers(empty_tables)
         entries = self.report.build_entries(view, plan, names, servers.select_countable(view, now_s), now_s)
+        previous, self._out_of_service = self._out_of_service, set(plan.out_of_service)
+        local = {server.address for server in servers if server.is_local}
+        self.returning = (self.returning | previous) & (local - self._out_of_service)
         for address, entry in entries.items():
-            awaits_sessions = not is_replicating and address in plan.out_of_service
-            entries[address] = entry._replace(awaits_sessions=awaits_sessions, stick_servers=names.get(address, ()))
+            entries[address] = entry._replace(
+                awaits_sessions=not is_replicating and address in plan.out_of_service,
+                stick_servers=names.get(address, ()),
+                is_flapping=address in self.returning,
+            )
         remote_proxy = self._options.remote_proxy
         problem = servers.find_problem(now_s, remote_proxy) if view.is_loaded else "it has not loaded the states"
         self.publisher.publish(

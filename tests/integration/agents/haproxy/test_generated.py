@@ -72,6 +72,20 @@ def test_drain_waits_for_sessions_by_hashed_keys(site, client, kind):
     wait_until(lambda: get_status(client, apps[0]).safe_to_stop, lambda: str(client.backends.list()))
 
 
+def test_enable_waits_for_a_backend_that_has_not_started(site, client):
+    _, app = apps = site.start_apps(2)
+    site.start_haproxy(*site.start_haproxy_agent(client.endpoints), web_service(apps, check=QUICK_CHECK, **ISSUED))
+    wait_until(lambda: [len(service.backends) for service in client.backends.list()] == [2])
+    client.backends.set_state(app.address, "disabled")
+    wait_until(lambda: get_status(client, app).safe_to_stop, lambda: str(client.backends.list()))
+    app.stop()
+    client.backends.set_state(app.address, "enabled")
+    wait_until(lambda: not client.backends.list()[0].unconfirmed, lambda: str(client.backends.list()))
+    assert not get_status(client, app).gets_new_sessions
+    app.start()
+    wait_until(lambda: get_status(client, app).gets_new_sessions, lambda: str(client.backends.list()))
+
+
 def test_states_survive_a_reload_without_the_agent(site, client):
     kept, drained, disabled = apps = site.start_apps(3)
     agent, peer_port = site.start_haproxy_agent(client.endpoints)

@@ -83,6 +83,7 @@ class HaproxyHost(BalancerHost):
     async def _run_agent(self):
         options = DrainOptions(float(self.settings.get("forgetAfter", "0s")[:-1]))
         agent = AgentCheckServer(SimClient(self.network), "127.0.0.1:35011", JsonStateFile(self._saved), options)
+        agent._probe = self._probe
         with mock.patch("asyncio.start_server", return_value=mock.Mock()):
             await agent.start()
         checks = asyncio.create_task(self._send_checks(agent))
@@ -91,6 +92,10 @@ class HaproxyHost(BalancerHost):
             await asyncio.sleep(0.5)
         await agent.stop()
         checks.cancel()
+
+    async def _probe(self, service, address):
+        if self._world.find_server(address).condition in (Condition.HEALTHY, Condition.UNHEALTHY):
+            service.returning.discard(address)
 
     async def _send_checks(self, agent):
         while self.has_proxy:
