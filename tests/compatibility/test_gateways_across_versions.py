@@ -51,6 +51,8 @@ def old_gateway_class():
             delattr(conntrack, name.removeprefix(prefix))
         extensions = runpy.run_path(str(path.parents[1] / "flows" / "extensions.py"))
         sys.modules["rocinante.flows.extensions"] = SimpleNamespace(**extensions)
+        events = runpy.run_path(str(path.parents[1] / "native" / "fallback" / "netlink_events.py"))
+        sys.modules["rocinante.native"] = SimpleNamespace(compiled=SimpleNamespace(**events))
         conntrack.__path__ = [str(path)]
         module = importlib.import_module(f"{prefix}gateway")
     assert module.__file__.startswith(str(path))
