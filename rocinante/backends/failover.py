@@ -197,6 +197,8 @@ class _Fleet:
         site.filtering += [member] if member.left_out.uninstalled else []
         for address in () if member.follows_guests else self._listed.difference(_list_own_backends(member)):
             site.failing[address].append(member)
+        if member.status.datacenter in self._facts.link_problems:  # its backends look dead from here if the WAN is down
+            return
         # With `failover`, a standby backend has no entry until it is used.
         if not (has_backend or (member.has_failover and self._usable - member.entries.keys())):
             site.stranded.append(member)

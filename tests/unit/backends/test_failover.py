@@ -204,6 +204,9 @@ def test_broken_link_makes_every_loss_unknown(sites, change):
     sites.link_views = [
         LinkView(**{"state": LinkState.LIVE, "out_state": LinkState.LIVE} | change, datacenter="dc2", via="dc2")
     ]
+    for number in 1, 2:  # they outvote lb3, whose backend works
+        sites.report_gateway(number, {B: DEAD._replace(is_guest=True)})
+    sites.now_s = 20
     (service,) = sites.check().services
     assert {item.outcome for item in service.scenarios} == {UNKNOWN}
     assert service.link_problems[0].startswith("datacenter dc2: its link")
