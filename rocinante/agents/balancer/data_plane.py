@@ -46,5 +46,5 @@ class DataPlane(Protocol):
 
         The data plane decides which flows of a `dead` backend end too, but ends none that may still work.
 
-        It is called after `apply` when a backend begins to end or becomes dead, and again whenever a count finds a flow
-        to an `evacuated` backend."""
+        It is called after `apply` when a backend begins to end, becomes dead or recovers, and again whenever a count
+        finds a flow to an `evacuated` backend. A recovery lets the data plane forget what it saw during the outage."""

@@ -211,7 +211,6 @@ class DataPlaneSynchronizer:
         ending = {(name, backend) for name, item in plan.items() for backend in item.ending}
         dead = {(name, backend) for name, item in plan.items() for backend in item.dead}
         self._ended &= ending
-        self._dead &= dead
         has_new = ending != self._ended or dead != self._dead
         if not (has_new or ((ending or dead) and self._needs_cut)):
             self._problems.pop("cut", None)

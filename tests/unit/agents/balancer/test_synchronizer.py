@@ -317,9 +317,9 @@ async def test_dead_backend_is_cut_again_when_it_is_disabled(gateway):
 
 
 @on_event_loop
-async def test_backend_is_cut_each_time_it_dies_unless_it_has_recovered(gateway):
+async def test_plane_learns_of_each_death_and_recovery_unless_it_is_outdated(gateway):
     async with gateway.start(protocol=Protocol.TCP):
-        for cuts in (1, 2):
+        for cuts in (1, 3):
             await gateway.declare_dead(B)
             assert gateway.plane.calls["cut"] == cuts
             gateway.revive(B)
@@ -327,7 +327,7 @@ async def test_backend_is_cut_each_time_it_dies_unless_it_has_recovered(gateway)
         await gateway.fail_checks(B)
         async with gateway.pause_in("apply"):
             gateway.revive(B)
-        assert gateway.plane.calls["cut"] == 2
+        assert gateway.plane.calls["cut"] == 4
 
 
 @pytest.mark.parametrize(
