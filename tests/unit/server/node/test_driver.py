@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -133,31 +133,25 @@ class IdleFollower:
         return self.replica.apply_worker.applied
 
 
-def test_follower_applies_committed_entries_during_wal_write() -> None:
+@pytest.mark.parametrize("cause", ["tick", "read", "watch"])
+def test_busy_follower_applies_once_per_tick_unless_client_waits(cause: str) -> None:
     with ManualNode.follower() as node:
         follower = IdleFollower(node)
-        follower.receive_entries()
-        follower.replica.wal_writer._process_queue()
-        follower.receive_entries()
+        replica = follower.replica
+        replica.env = replace(replica.env, monotonic=lambda: node.now)
+        for _ in range(3):
+            follower.receive_entries()
+            replica.wal_writer._process_queue()
+        assert follower.applied < follower.last - 1
+        assert replica.read_stale().age_ms == 20
+        if cause == "tick":
+            node.tick()
+        elif cause == "read":
+            replica.applied.wait(follower.last, 1e12)
+        else:
+            replica.watch_hub.watch(0, follower.applied)
+        replica.driver._run_iteration()
         assert follower.applied == follower.last - 1
-
-
-@pytest.mark.parametrize("client_waits", [True, False], ids=["client waiting", "no client waiting"])
-def test_apply_yields_cpu_unless_client_waits(client_waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    yielded: list[int] = []
-    monkeypatch.setattr(os, "sched_yield", lambda: yielded.append(1))
-    with ManualNode.follower() as node:
-        follower = IdleFollower(node)
-        follower.receive_entries(entries=20)
-        follower.replica.wal_writer._process_queue()
-        if client_waits:
-            follower.replica.applied.wait(follower.last, 1e12)
-        before = follower.applied
-        yielded.clear()
-        follower.receive_entries()
-        follower.replica.wal_writer._process_queue()
-        assert follower.applied == follower.last - 1
-        assert len(yielded) == (0 if client_waits else follower.applied - before)
 
 
 @pytest.mark.parametrize(
