@@ -2,7 +2,7 @@
 and receive objects. Compiled with Cython.
 
 Reading a message through Python attributes would cost ten times as much as reading its bytes. These bytes never come
-from the network: the protobuf library has parsed them and serialized them again, so each field occurs at most once, in
+from the network: the protobuf library or the state machine has serialized them, so each field occurs at most once, in
 the order of the field numbers."""
 
 from __future__ import annotations
@@ -21,15 +21,21 @@ if cython.compiled:
     Bytes = cython.typedef(cython.const[cython.uchar][::1])
     OutBytes = cython.typedef(cython.uchar[::1])
     Span = cython.struct(start=cython.longlong, size=cython.longlong)
+    Stored = cython.struct(origin=Span, key_bytes=cython.int, value_bytes=cython.int)
     Endpoint = cython.struct(address=Span, port=cython.ulonglong)
     Tuple = cython.struct(zone=cython.ulonglong, protocol=cython.ulonglong, source=Endpoint, destination=Endpoint)
 else:
-    Bytes = memoryview
-    OutBytes = memoryview
+    Bytes = bytes
+    OutBytes = bytearray
 
     class Span(NamedTuple):
         start: int  # an offset in the input
         size: int  # 0 for an absent field
+
+    class Stored(NamedTuple):
+        origin: Span
+        key_bytes: int
+        value_bytes: int
 
     class Endpoint(NamedTuple):
         address: Span
@@ -45,6 +51,9 @@ else:
 KIND_V4 = cython.declare(cython.const[cython.int], 1)
 KIND_V6 = cython.declare(cython.const[cython.int], 2)
 KIND_VARIABLE = cython.declare(cython.const[cython.int], 3)
+HEADER_BYTES = cython.declare(cython.const[cython.int], 12)
+KIND_OFFSET = cython.declare(cython.const[cython.int], 5)
+IN_VARIABLE_BATCH = cython.declare(cython.const[cython.int], 0x80)
 NARROW_BYTES = cython.declare(cython.const[cython.int], 74)
 WIDE_BYTES = cython.declare(cython.const[cython.int], 110)
 REVERSED = cython.declare(cython.const[cython.int], 0x1)
@@ -59,18 +68,20 @@ LENGTH_DELIMITED = cython.declare(cython.const[cython.int], 2)
 LENGTH_BYTES_MAX = cython.declare(cython.const[cython.int], 3)
 # The size of a FlowRecord message with its length, but without its backend name, application data and origin.
 MESSAGE_BYTES_MAX = cython.declare(cython.const[cython.int], 384)
+# The most by which a response grows in `expand_results`, as a factor. An IPv4 record with a long origin grows most.
+RESULT_GROWTH_MAX = cython.declare(cython.const[cython.int], 6)
 
 
 def encode_batch(request: Message) -> bytes:
     """Returns the `flows` of a PutFlowsRequest or UpdateFlowsRequest as one batch. The request must have no `batch`.
     Raises FlowError with the index of the first invalid flow."""
     converter: _Converter = _Converter(_serialize(request))
-    converter.out = memoryview(records := bytearray(2 * len(converter.data) + 256))
+    converter.out = records = bytearray(2 * len(converter.data) + 256)
     kind: cython.int = 0
     count: cython.longlong = 0
     while (end := converter.enter(2, len(converter.data))) >= 0:
         if (needed := converter.used + end - converter.position + 256) > len(records):
-            converter.out = memoryview(records := records + bytes(needed))
+            converter.out = records = records + bytes(needed)
         try:
             own_kind = converter.convert_message(end, kind)
         except FlowError as error:
@@ -82,14 +93,14 @@ def encode_batch(request: Message) -> bytes:
             count = 0
             converter.position = 0
             converter.used = 0
-    return build_batch(kind, count, (memoryview(records)[: converter.used],))
+    return build_batch(kind, count, (records[: converter.used],))
 
 
 def encode_keys(request: Message) -> list[bytes]:
     """Returns the keys for the `tuples` of a GetFlowsRequest or DeleteFlowsRequest. Raises FlowError with the index of
     the first invalid tuple."""
     converter: _Converter = _Converter(_serialize(request))
-    converter.out = key = memoryview(bytearray(40))
+    converter.out = key = bytearray(40)
     keys: list[bytes] = []
     while (end := converter.enter(1, len(converter.data))) >= 0:
         converter.used = 0
@@ -110,7 +121,7 @@ def encode_messages(flows: Sequence[tuple[str, bytes, bytes]]) -> list[bytes]:
         parts.append(value)
         parts.append(origin.encode())
     converter: _Converter = _Converter(b"".join(parts))
-    converter.out = out = memoryview(bytearray(2 * max(map(len, parts), default=0) + MESSAGE_BYTES_MAX))
+    converter.out = out = bytearray(2 * max(map(len, parts), default=0) + MESSAGE_BYTES_MAX)
     messages = []
     for i in range(len(flows)):
         key_bytes: cython.int = len(parts[3 * i])
@@ -119,7 +130,7 @@ def encode_messages(flows: Sequence[tuple[str, bytes, bytes]]) -> list[bytes]:
         converter.used = 0
         converter.put_message(key_bytes, value_bytes, name)
         converter.position += name.size
-        messages.append(out[: converter.used].tobytes())
+        messages.append(bytes(out[: converter.used]))
     return messages
 
 
@@ -131,11 +142,40 @@ def encode_repeated_field(
     converter: _Converter = _Converter(name + records)
     span: Span = converter.take(len(name))
     count: cython.longlong = len(records) // (key_bytes + value_bytes)
-    converter.out = out = memoryview(bytearray(count * (MESSAGE_BYTES_MAX + len(name))))
+    converter.out = out = bytearray(count * (MESSAGE_BYTES_MAX + len(name)))
     for _ in range(count):
         converter.put_integer(tag, 1)
         converter.put_message(key_bytes, value_bytes, span)
-    return out[: converter.used].tobytes()
+    return bytes(memoryview(out)[: converter.used])
+
+
+def expand_results(responses: Sequence[bytes]) -> list[bytes]:
+    """Returns serialized UpdateFlowsResponses with `results` in place of `applied` and `packed`. The fields that
+    precede those two may follow them instead."""
+    converter: _Converter = _Converter(b"".join(responses))
+    converter.out = out = bytearray(RESULT_GROWTH_MAX * max(map(len, responses), default=0))
+    expanded = []
+    for response in responses:
+        converter.used = 0
+        converter.expand_response(converter.position + len(response))
+        expanded.append(bytes(out[: converter.used]))
+    return expanded
+
+
+def list_packed_flows(packed: Message) -> list[tuple[str, bytes, bytes] | None]:
+    """Returns the (origin, key, value) of each flow in a PackedFlows message, or None for one that was not found."""
+    data = packed.SerializeToString()
+    converter: _Converter = _Converter(data)
+    found: Span = converter.begin_packed_flows(len(data))
+    flows: list[tuple[str, bytes, bytes] | None] = [None] * found.size
+    for i in range(found.size):
+        if marker := converter.data[found.start + i]:
+            flow: Stored = converter.seek_packed_flow(marker)
+            origin = data[flow.origin.start : flow.origin.start + flow.origin.size].decode()
+            value_start = converter.position + flow.key_bytes
+            key = data[converter.position : value_start]
+            flows[i] = origin, key, data[value_start : value_start + flow.value_bytes]
+    return flows
 
 
 def _serialize(request: Message) -> bytes:
@@ -159,9 +199,14 @@ class _Converter:
     position: cython.longlong
     out: OutBytes
     used: cython.longlong
+    # In a PackedFlows message: the offsets of the origins and of each batch's next record, and the kind of `batch`.
+    origins: cython.longlong
+    next_fixed: cython.longlong
+    next_variable: cython.longlong
+    fixed_kind: cython.int
 
     def __init__(self, data: bytes) -> None:
-        self.data = memoryview(data)
+        self.data = data
         self.position = 0
         self.used = 0
 
@@ -294,13 +339,69 @@ class _Converter:
     # --- from records to messages
 
     @cython.cfunc
+    def expand_response(self, end: cython.longlong) -> cython.void:
+        """Converts an UpdateFlowsResponse."""
+        for field in range(1, 4):
+            self.put_number_field(field, self.take_number(field, end))
+        applied = self.take_bytes(5, end)
+        found = self.begin_packed_flows(self.enter(6, end))
+        rest = self.take(end - self.position)
+        for i in range(found.size):
+            self.put_integer(4 << 3 | LENGTH_DELIMITED, 1)
+            content = self.put_integer(0, LENGTH_BYTES_MAX)
+            self.put_number_field(1, self.data[applied.start + i])
+            if marker := self.data[found.start + i]:
+                flow = self.seek_packed_flow(marker)
+                self.put_integer(2 << 3 | LENGTH_DELIMITED, 1)
+                self.put_message(flow.key_bytes, flow.value_bytes, flow.origin)
+            self.end_message(content)
+        self.put_padded(rest, rest.size)
+        self.position = end
+
+    @cython.cfunc
+    def begin_packed_flows(self, end: cython.longlong) -> Span:
+        """Reads a PackedFlows message, and returns its field `found`."""
+        found = self.take_bytes(1, end)
+        self.origins = self.position
+        while (origin_end := self.enter(2, end)) >= 0:
+            self.position = origin_end
+        batch = self.take_bytes(3, end)
+        self.fixed_kind = self.data[batch.start + KIND_OFFSET] if batch.size else 0
+        self.next_fixed = batch.start + HEADER_BYTES
+        self.next_variable = self.take_bytes(4, end).start + HEADER_BYTES
+        return found
+
+    @cython.cfunc
+    def seek_packed_flow(self, marker: cython.int) -> Stored:
+        """Moves to the key of the next flow that was found. `marker` is its byte in `found`."""
+        self.position = self.origins
+        origin = self.take_bytes(2, len(self.data))
+        for _ in range(1, marker % IN_VARIABLE_BATCH):
+            origin = self.take_bytes(2, len(self.data))
+        key_bytes: cython.int = 16 if self.fixed_kind == KIND_V4 else 40
+        value_bytes: cython.int = NARROW_BYTES if self.fixed_kind == KIND_V4 else WIDE_BYTES
+        if marker & IN_VARIABLE_BATCH:
+            self.position = self.next_variable
+            key_bytes = self.take_integer(1)
+            value_bytes = self.take_integer(2)
+            self.next_variable = self.position + key_bytes + value_bytes
+        else:
+            self.position = self.next_fixed
+            self.next_fixed += key_bytes + value_bytes
+        return Stored(origin=origin, key_bytes=key_bytes, value_bytes=value_bytes)
+
+    @cython.cfunc
     def put_message(self, key_bytes: cython.int, value_bytes: cython.int, origin: Span) -> cython.void:
         """Converts a record, and puts the length in front of its message."""
-        start = self.used
-        self.used = content = start + LENGTH_BYTES_MAX
+        content = self.put_integer(0, LENGTH_BYTES_MAX)
         self.convert_record(key_bytes, value_bytes, origin)
+        self.end_message(content)
+
+    @cython.cfunc
+    def end_message(self, content: cython.longlong) -> cython.void:
+        """Replaces the `LENGTH_BYTES_MAX` bytes before the offset `content` with the length of what follows them."""
         size = self.used - content
-        self.used = start
+        self.used = content - LENGTH_BYTES_MAX
         start = self.put_varint(size)
         for i in range(size):
             self.out[start + i] = self.out[content + i]

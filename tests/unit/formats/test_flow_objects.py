@@ -15,7 +15,7 @@ from rocinante.flows.dtypes import FIXED_KINDS, SLOT_BYTES
 from rocinante.flows.ipv4_mapped import to_mapped_keys, widen_values
 from rocinante.flows.key import IPV4_MAPPED_PREFIX
 from rocinante.formats.flow_messages import encode_objects, record_to_message
-from rocinante.formats.flow_objects import encode_keys, encode_messages, encode_repeated_field
+from rocinante.formats.flow_objects import encode_keys, encode_messages, encode_repeated_field, expand_results
 from rocinante.pb.v1 import flow_pb2 as pb
 from tests.unit.flows.strategies import flow_records
 
@@ -46,6 +46,26 @@ def test_objects_convert_like_records(records, rng):
     assert decode_objects(batch) == [record_to_message(record, "dc1") for record in decode_batch(batch)]
     request = pb.DeleteFlowsRequest(tuples=[flow.original for flow in messages], keys=[b"other"])
     assert encode_keys(request) == [record.key for record in records]
+
+
+@settings(max_examples=40)
+@given(st.lists(flow_records(), min_size=1, max_size=3), flow_records(), st.integers(1, 40))
+def test_update_results_list_each_flow_with_its_origin(records, other, repeats):
+    origins = ["dc1", "d" * 63]
+    batch = encode_single_batch(records * repeats)
+    live = decode_batch(batch)
+    packed = pb.PackedFlows(origins=origins, found=bytes([0, *[2] * len(live)]), batch=batch)
+    results = [{}, *[{"applied": True, "flow": record_to_message(record, origins[1])} for record in live]]
+    if batch[5] in FIXED_KINDS:
+        packed.variable = encode_single_batch([replace(other, backend_name="name")])
+        packed.found += b"\x81"
+        results.append({"flow": record_to_message(decode_batch(packed.variable)[0], "dc1")})
+    else:
+        packed = pb.PackedFlows(origins=origins, found=bytes([0, *[0x82] * len(live)]), variable=batch)
+    applied = bytes("applied" in result for result in results)
+    response = pb.UpdateFlowsResponse(index=7, applied=applied, packed=packed, history=b"h").SerializeToString()
+    expected = pb.UpdateFlowsResponse(index=7, results=results, history=b"h")
+    assert list(map(pb.UpdateFlowsResponse.FromString, expand_results([response] * 2))) == [expected] * 2
 
 
 def test_short_messages_and_long_ones_fit_in_their_batch():

@@ -20,7 +20,7 @@ from rocinante.formats import flow_messages, flow_objects
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, GrpcSharedResources, RpcMethod
-from rocinante.server.api.grpc.flow_results import encode_found_flows, encode_listed_flows, expand_results
+from rocinante.server.api.grpc.flow_results import encode_found_flows, encode_listed_flows
 from rocinante.server.api.grpc.flow_writes.rounds import FlowWriteScheduler
 from rocinante.server.api.grpc.request import make_entry_count_check
 from rocinante.server.api.grpc.watch.flows import FlowView
@@ -130,7 +130,7 @@ class FlowService(GrpcService):
         response.history = self._state.history_token(response.index)
         if encoded_batch:
             return response
-        expand = partial(expand_results, [response.SerializeToString()])
+        expand = partial(flow_objects.expand_results, [response.SerializeToString()])
         return (expand() if len(request.flows) <= flows.INLINE_FLOWS_MAX else await ctx.offload(expand))[0]
 
     def _publish_before_commit(self, reader: str, body: bytes) -> None:

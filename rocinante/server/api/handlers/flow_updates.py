@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument
-from rocinante.flows import FlowError, FlowRecord, iter_pairs
-from rocinante.flows.batch import HEADER, BatchInfo, Buffer, peek_header
+from rocinante.flows import FlowError, FlowRecord
+from rocinante.flows.batch import Buffer, peek_header
 from rocinante.flows.field_mask import FieldMask, parse_fields
 from rocinante.flows.filter import BackendMatch
+from rocinante.formats.flow_objects import list_packed_flows
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.handlers.context import RequestContext
 from rocinante.server.api.handlers.flow_decisions import date_decisions
@@ -24,12 +25,11 @@ from rocinante.server.api.handlers.flows import (
     validate_write,
 )
 from rocinante.server.interfaces import NodeInterface, ProposalOutcome
-from rocinante.state.command import CommandKind, new_tuple
+from rocinante.state.command import CommandKind
 from rocinante.state.flow_decisions import DecisionTimes
 from rocinante.state.flow_lifetimes import LIFETIME_FIELDS
 from rocinante.state.flow_update import UPDATE_TIMES, ExistenceCondition, FlowUpdateOptions, encode_update_rules
 from rocinante.tables.flow_commands import encode_origin
-from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG
 from rocinante.tables.flow_rows import StoredFlow
 
 BatchSource = Buffer | Callable[[], Sequence[FlowRecord]]
@@ -128,25 +128,7 @@ def get_response(outcome: ProposalOutcome) -> pb.UpdateFlowsResponse:
 
 def list_live_entries(response: pb.UpdateFlowsResponse) -> list[StoredFlow | None]:
     """Returns the currently stored record of each flow in an UpdateFlows response, or None for a flow that has none."""
-    packed = response.packed
-    origins = packed.origins[:]
-    fixed, variable = _iter_batch_records(packed.batch), _iter_batch_records(packed.variable)
-    entries: list[StoredFlow | None] = []
-    for marker in packed.found:
-        if marker:
-            key, value = next(variable if marker & VARIABLE_RECORD_FLAG else fixed)
-            entries.append(new_tuple(StoredFlow, (origins[marker % VARIABLE_RECORD_FLAG - 1], key, value)))
-        else:
-            entries.append(None)
-    return entries
-
-
-def _iter_batch_records(batch: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Iterates over the records of a batch that the state machine has built, which needs no validation."""
-    if not batch:
-        return iter(())
-    _, _, kind, _, count = HEADER.unpack_from(batch)
-    return iter_pairs(batch, BatchInfo(kind, count))
+    return [flow and StoredFlow(*flow) for flow in list_packed_flows(response.packed)]
 
 
 def check_flow_count(count: int, field_name: str) -> None:

@@ -14,9 +14,9 @@ from google.protobuf.message import DecodeError
 
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows.batch_bytes import TimeFiller
+from rocinante.formats.flow_objects import expand_results
 from rocinante.identity import is_valid_name
 from rocinante.pb.v1 import flow_pb2 as pb
-from rocinante.server.api.grpc.flow_results import expand_results
 from rocinante.server.api.grpc.flow_writes.messages import DELETE_PATH, UPDATE_PATH
 from rocinante.server.api.grpc.flow_writes.requests import LANE_PATHS
 from rocinante.server.api.handlers import flow_updates, flows
@@ -142,7 +142,7 @@ class ResponseEncoder:
                 unexpanded[len(responses)] = response
             responses.append(response)
         if unexpanded:
-            for position, response in zip(unexpanded, expand_results(unexpanded.values()), strict=True):
+            for position, response in zip(unexpanded, expand_results(list(unexpanded.values())), strict=True):
                 responses[position] = response
         return responses
 
