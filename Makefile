@@ -35,7 +35,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles ansible/playboo
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all test-grpcio logins proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-features bench-flows bench-silent-fleet bench-connections bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz mutate mutations all-mutants conformance soak collection-lint collection-test current-proxies lab-image lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all test-grpcio logins proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-features bench-flows bench-silent-fleet bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz mutate mutations all-mutants conformance soak collection-lint collection-test current-proxies lab-image lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -313,17 +313,8 @@ bench-fleet: setup-dev ## Compare a fleet of balancers with Redis (15 minutes; A
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.benchmarks.fleet $(ARGS)
 
-bench-backends: setup-dev ## Measure drains and shared health checks in fleets of 200 and 1,000 agents
-	@$(BOOTSTRAP) apt-test
-	$(PY) -m tests.benchmarks.backends $(ARGS)
-
 bench-silent-fleet: setup-dev ## Measure the leader while up to 1,000 hosts fall silent and return (12 minutes)
 	$(PY) -m tests.benchmarks.silent_fleet $(ARGS)
-
-bench-connections: setup-dev ## Measure the cost of counting 50,000 open connections during a drain (4 minutes)
-	@$(BOOTSTRAP) apt-test
-	@$(BOOTSTRAP) apt wrk
-	$(PY) -m tests.benchmarks.connections $(ARGS)
 
 bench-gateway: setup-dev ## Compare a balancing gateway with conntrackd, and measure scans, floods, route moves and reloads (root; 45 minutes)
 	@$(BOOTSTRAP) apt iproute2 nftables curl conntrack conntrackd bird2

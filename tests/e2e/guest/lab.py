@@ -271,13 +271,6 @@ class Lab:
     def reload_keepalived(self, name: str) -> None:
         os.kill(int((_STATE / name / "pid").read_text()), signal.SIGHUP)
 
-    def replace_keepalived_config(self, name: str, text: str) -> None:
-        (_STATE / f"{name}.conf").write_text(text)
-        self.reload_keepalived(name)
-
-    def read_keepalived_config(self, name: str) -> str:
-        return (_STATE / f"{name}.conf").read_text()
-
     def stop_keepalived(self, name: str) -> None:
         process = self._keepalived.pop(name)
         process.terminate()

@@ -12,11 +12,9 @@ import pytest
 from tests.support.tools import ROOT
 
 SHORT_RUNS = (
-    "backends --rounds=1 --agents=12 --backends=10 --changes=1 --seconds=1",
     "before_after --rounds=1 --baseline=. restart --flows=2000 --rounds=1",
     "claims --rounds=1 --seconds=0.2",
     "compare --rounds=1 --seconds=0.2 --warm-up=0.1 --scenarios=writer --tls --baseline=.",
-    "connections --rounds=1 --connections=200 --seconds=1 --cpu-seconds=1",
     "flow_table --flows=2000",
     "ipvs --entries=2000",
     "keys --rounds=1 --seconds=0.2 --in-flight=10 --operations=put,get,txn,lease --watch",
