@@ -10,9 +10,9 @@ import pytest
 from rocinante.errors import Unavailable
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.raft.types import EntryKind, Message, MessageType, RaftEntry, RaftRole
+from rocinante.raft.types import EntryKind, Message, MessageType, RaftEntry, RaftRole, SnapshotMeta
 from rocinante.server.interfaces import SessionRequestId
-from rocinante.server.node.persistence.apply import CommittedEntries
+from rocinante.server.node.persistence.apply import ApplyCallback, CommittedEntries
 from rocinante.server.peers.codec import EncodedMessage
 from rocinante.state import command
 from rocinante.state.command import CommandKind, pack_commands
@@ -133,7 +133,7 @@ class IdleFollower:
         return self.replica.apply_worker.applied
 
 
-@pytest.mark.parametrize("cause", ["tick", "read", "watch"])
+@pytest.mark.parametrize("cause", ["tick", "read", "watch", "snapshot"])
 def test_busy_follower_applies_once_per_tick_unless_client_waits(cause: str) -> None:
     with ManualNode.follower() as node:
         follower = IdleFollower(node)
@@ -148,8 +148,13 @@ def test_busy_follower_applies_once_per_tick_unless_client_waits(cause: str) -> 
             node.tick()
         elif cause == "read":
             replica.applied.wait(follower.last, 1e12)
-        else:
+        elif cause == "watch":
             replica.watch_hub.watch(0, follower.applied)
+        else:
+            replica.membership.restore_snapshot = lambda _meta: ApplyCallback(lambda: None)
+            meta = SnapshotMeta(50, 2, node.core.config)
+            replica.ingress.put_messages([Message(MessageType.SNAPSHOT, node.core.id, PEER, 2, snapshot=meta)], [])
+            node.settle()
         replica.driver._run_iteration()
         assert follower.applied == follower.last - 1
 
