@@ -219,7 +219,7 @@ class MoveRun:
         if verified and all(sum_place([item]).progress for item in rounds):
             return self._report_success(f"returned to {measured.name_carriers()}", verified)
         if self._elapsed_s >= _MOVE_S or not measured.list_moving():
-            return _report_unverified(f"{self.move.place} gets no traffic", has_succeeded=True)
+            return _report_unverified(f"no traffic was seen at {self.move.place}", has_succeeded=True)
         return None
 
     def _find_failure(self) -> _Result | None:
