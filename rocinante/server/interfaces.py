@@ -61,7 +61,7 @@ class ReadPoint(NamedTuple):
     index: int  # type: ignore[assignment]  # hides tuple.index
     age_ms: int
     """The staleness of the read: 0 if it is linearizable, otherwise the time since this node's last contact with a
-    leader, or -1 if it never had any. It includes a tick for which the node delays applying."""
+    leader, or -1 if it never had any."""
 
 
 class LogEntrySummary(NamedTuple):

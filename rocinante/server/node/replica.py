@@ -401,10 +401,9 @@ class Replica:
     # --- thread-safe request methods
 
     def read_stale(self) -> ReadPoint:
-        """Returns the applied index and its staleness: the time since the last leader contact, plus a delayed tick."""
+        """Returns the applied index and the time since the last leader contact, for a local read that may be stale."""
         published, tick_ms = self.driver.published, self.admission.config.timers.tick_ms
-        delay_ms = tick_ms if self.driver.is_delaying_apply else 0
-        return ReadPoint(self.applied.value, published.leader_contact_age_ms(self.env.monotonic(), tick_ms) + delay_ms)
+        return ReadPoint(self.applied.value, published.leader_contact_age_ms(self.env.monotonic(), tick_ms))
 
     def change_members(self, propose: Callable[[Raft], tuple[int, int]]) -> Future[int]:
         """Proposes a membership change. The returned future resolves when this node has applied it."""

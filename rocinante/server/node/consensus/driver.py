@@ -124,8 +124,6 @@ class RaftDriver:
         self._pending_restores: dict[int, SnapshotMeta] = {}
         """Snapshots received from the leader, keyed by the number of the Ready that installs each one in the log."""
         self._pending_acks = PendingAcks()
-        self._committed: list[CommittedEntries] = []
-        self._apply_paused_until = 0.0
         ingress.can_defer = self._can_defer
         self.published = PublishedStatus(core.status(), self._clock())
         self.log_tail = LogTail()
@@ -136,11 +134,6 @@ class RaftDriver:
     @property
     def ticks_skipped(self) -> int:
         return self.ticker.skipped_ticks
-
-    @property
-    def is_delaying_apply(self) -> bool:
-        """Whether committed entries are waiting for the next tick. Thread-safe."""
-        return bool(self._committed)
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Starts the driver on `loop`, which runs in another thread."""
@@ -225,8 +218,6 @@ class RaftDriver:
         now = self._clock()
         self._feed_raft_inputs(now)
         is_wal_queue_full = self._process_ready_batches()
-        if self._committed and not self._can_delay_apply(now):
-            self._apply_committed_entries()
         self._publish_status_if_due(now)
         self._schedule_next_iteration(now, is_wal_queue_full)
 
@@ -310,7 +301,7 @@ class RaftDriver:
         return False
 
     def _process_ready(self, ready: Ready) -> None:
-        """Sends the messages, persists the state and collects the committed entries of one Raft `Ready` batch.
+        """Sends the messages, persists the state and applies the committed entries of one Raft `Ready` batch.
 
         Appends, heartbeats and other messages that promise nothing about the local disk are sent first, so that the
         followers write in parallel with the leader (dissertation, section 10.2.1). Votes and acknowledgments are sent
@@ -319,7 +310,7 @@ class RaftDriver:
             self._send_raft_message(message)
         self._persist_ready(ready)
         if ready.committed:
-            self._collect_committed_entries(ready.committed)
+            self._submit_committed_entries(ready.committed)
         if ready.reads or ready.failed_reads:
             self._reader.handle_read_states(ready.reads, ready.failed_reads)
 
@@ -398,28 +389,16 @@ class RaftDriver:
         if durable_snapshots and core.log.pending_snapshot <= durable_snapshots[-1].index:
             # Skipped if the core has received a newer snapshot during the write.
             core.apply_snapshot_config(durable_snapshots[-1].config)
-            self._apply_committed_entries()  # they precede the snapshot
             self._apply.enqueue(self._membership.restore_snapshot(durable_snapshots[-1]))
         core.report_persisted(number)
 
-    def _collect_committed_entries(self, committed: tuple[RaftEntry, ...]) -> None:
+    def _submit_committed_entries(self, committed: tuple[RaftEntry, ...]) -> None:
         batch = CommittedEntries(committed, sum([len(entry.data) for entry in committed]))
         for entry in committed:
             if entry.kind is EntryKind.CONFIG:
                 config = self.core.apply_config_change(entry)
                 batch.configs[entry.index] = (config, self._membership.apply_change(entry, config))
-        self._committed.append(batch)
-
-    def _can_delay_apply(self, now: float) -> bool:
-        """Returns whether this is a busy follower on which nobody waits for the entries. It applies them once per tick,
-        which takes less CPU time, and delays fewer of its acknowledgments."""
-        return now < self._apply_paused_until and self.core.role is RaftRole.FOLLOWER and not self._apply.has_waiters
-
-    def _apply_committed_entries(self) -> None:
-        self._apply_paused_until = self.ticker.next_tick_at
-        for batch in self._committed:
-            self._apply.submit(batch)
-        self._committed.clear()
+        self._apply.submit(batch)
 
     # --- wakeups
 

@@ -7,6 +7,7 @@ writes, and restores the state from snapshots sent by the leader."""
 from __future__ import annotations
 
 import logging
+import os
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
@@ -174,8 +175,7 @@ class ApplyWorker:
     @property
     def has_waiters(self) -> bool:
         """Whether a client of this node is waiting for the next entries to be applied."""
-        has_requests = self.is_starting or self._proposer.pending_count or len(self._applied_waiters)
-        return bool(has_requests) or self._watch_hub.has_urgent_watchers
+        return bool(self._proposer.pending_count or len(self._applied_waiters) or self._watch_hub.watcher_count)
 
     @property
     def queue_length(self) -> int:
@@ -245,7 +245,10 @@ class ApplyWorker:
         size = clock_term = 0
         now_ms, compacted = self.state.now_ms, self.state.compacted_revision
         corrections = self.state.time_corrections
+        should_yield = not (self.is_starting or self.has_waiters)
         for entry in item.entries:
+            if should_yield:  # no client is waiting, so yield the CPU to other work on this host
+                os.sched_yield()
             if entry.index == self.first_new_index:
                 self._check_keys_end_with_log()
             if entry.kind is EntryKind.CONFIG:

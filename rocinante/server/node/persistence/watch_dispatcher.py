@@ -155,7 +155,6 @@ class WatchDispatcher:
         self._last_watches_started = 0
         self._last_checked_s = 0.0
         self._last_checked_index = 0
-        self._is_busy = False
         self._active_until_s = 0.0
         self.watches_started = 0
         """Number of watches started since the process started."""
@@ -165,20 +164,15 @@ class WatchDispatcher:
     def watcher_count(self) -> int:
         return len(self.watchers) + len(self._paused)
 
-    @property
-    def has_urgent_watchers(self) -> bool:
-        """Whether a watcher receives each entry at once. On a busy node, paced watchers wait for their round."""
-        return self.watcher_count > (sum([fork.paced_watchers for fork in self.forks]) if self._is_busy else 0)
-
     def needs_commit_notices(self, now_s: float) -> bool:
         """Returns whether a watcher would gain from the leader's immediate notice of every commit.
 
-        A recent watch counts too, since clients that wait for a single event connect only briefly. The node calls this
-        about once per second."""
-        entries = self.published_index - self._last_checked_index
-        self._is_busy = entries > _BUSY_ENTRIES_PER_S * (now_s - self._last_checked_s)
+        Paced watchers would not on a busy node, where they wait for their round anyway. Otherwise a recent watch
+        counts too, since clients that wait for a single event connect only briefly. The node calls this about once per
+        second."""
+        is_busy = self.published_index - self._last_checked_index > _BUSY_ENTRIES_PER_S * (now_s - self._last_checked_s)
         self._last_checked_s, self._last_checked_index = now_s, self.published_index
-        if self.watcher_count and not self.has_urgent_watchers:
+        if is_busy and 0 < self.watcher_count <= sum(fork.paced_watchers for fork in self.forks):
             return False
         if self.watcher_count or self.watches_started != self._last_watches_started:
             self._last_watches_started, self._active_until_s = self.watches_started, now_s + _RECENT_ACTIVITY_S

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
-from dataclasses import replace
 
 import pytest
 
 from rocinante.errors import Unavailable
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.raft.types import EntryKind, Message, MessageType, RaftEntry, RaftRole, SnapshotMeta
+from rocinante.raft.types import EntryKind, Message, MessageType, RaftEntry, RaftRole
 from rocinante.server.interfaces import SessionRequestId
-from rocinante.server.node.persistence.apply import ApplyCallback, CommittedEntries
+from rocinante.server.node.persistence.apply import CommittedEntries
 from rocinante.server.peers.codec import EncodedMessage
 from rocinante.state import command
 from rocinante.state.command import CommandKind, pack_commands
@@ -133,30 +133,31 @@ class IdleFollower:
         return self.replica.apply_worker.applied
 
 
-@pytest.mark.parametrize("cause", ["tick", "read", "watch", "snapshot"])
-def test_busy_follower_applies_once_per_tick_unless_client_waits(cause: str) -> None:
+def test_follower_applies_committed_entries_during_wal_write() -> None:
     with ManualNode.follower() as node:
         follower = IdleFollower(node)
-        replica = follower.replica
-        replica.env = replace(replica.env, monotonic=lambda: node.now)
-        for _ in range(3):
-            follower.receive_entries()
-            replica.wal_writer._process_queue()
-        assert follower.applied < follower.last - 1
-        assert replica.read_stale().age_ms == 20
-        if cause == "tick":
-            node.tick()
-        elif cause == "read":
-            replica.applied.wait(follower.last, 1e12)
-        elif cause == "watch":
-            replica.watch_hub.watch(0, follower.applied)
-        else:
-            replica.membership.restore_snapshot = lambda _meta: ApplyCallback(lambda: None)
-            meta = SnapshotMeta(50, 2, node.core.config)
-            replica.ingress.put_messages([Message(MessageType.SNAPSHOT, node.core.id, PEER, 2, snapshot=meta)], [])
-            node.settle()
-        replica.driver._run_iteration()
+        follower.receive_entries()
+        follower.replica.wal_writer._process_queue()
+        follower.receive_entries()
         assert follower.applied == follower.last - 1
+
+
+@pytest.mark.parametrize("client_waits", [True, False], ids=["client waiting", "no client waiting"])
+def test_apply_yields_cpu_unless_client_waits(client_waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    yielded: list[int] = []
+    monkeypatch.setattr(os, "sched_yield", lambda: yielded.append(1))
+    with ManualNode.follower() as node:
+        follower = IdleFollower(node)
+        follower.receive_entries(entries=20)
+        follower.replica.wal_writer._process_queue()
+        if client_waits:
+            follower.replica.applied.wait(follower.last, 1e12)
+        before = follower.applied
+        yielded.clear()
+        follower.receive_entries()
+        follower.replica.wal_writer._process_queue()
+        assert follower.applied == follower.last - 1
+        assert len(yielded) == (0 if client_waits else follower.applied - before)
 
 
 @pytest.mark.parametrize(

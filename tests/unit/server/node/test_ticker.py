@@ -99,7 +99,7 @@ def test_raft_core_receives_applied_index_within_two_ticks() -> None:
         replica.driver._run_iteration()
         replica.wal_writer._process_queue()
         replica.driver._run_iteration()
-        assert replica.driver.is_delaying_apply
+        assert (replica.apply_worker.applied, node.core.log.applied) == (4, 3)
         loop.run(node.now + 2 * TICK_S)
         assert node.core.log.applied == 4
 
