@@ -1,12 +1,18 @@
-"""Tests the parsing of a write stream's requests, and the encoding of its responses."""
+"""Tests the parsing of a write stream's requests, the start of their round, and the encoding of the responses."""
 
 from __future__ import annotations
 
+import asyncio
+from unittest.mock import Mock
+
 import pytest
 
+from rocinante.net.scheduler import get_scheduler
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.flow_writes.messages import UPDATE_PATH, wrap_response
 from rocinante.server.api.grpc.flow_writes.requests import parse_request
+from rocinante.server.api.grpc.flow_writes.rounds import FlowWriteScheduler
+from rocinante.server.api.grpc.futures import FutureBridge
 from tests.fuzz.targets.flow_requests import check_flow_request, request_seeds
 
 
@@ -18,6 +24,22 @@ def test_corrupt_request_is_unusual_or_valid(number):
         check_flow_request(message[:offset])
         for byte in (0, 1, 6, 0x12, 0x3A, 0xFF):
             check_flow_request(message[:offset] + bytes((byte,)) + message[offset + 1 :])
+
+
+def test_round_starts_after_pending_responses_are_sent():
+    order = []
+
+    async def run():
+        loop = asyncio.get_running_loop()
+        rounds, scheduler = FlowWriteScheduler(Mock(bridge=FutureBridge(loop))), get_scheduler(loop)
+        rounds._start_round = lambda: order.append("round")
+        scheduler.call_soon(lambda: rounds._add_source(Mock()))
+        scheduler.call_at_flush(lambda: order.append("responses"))
+        while len(order) < 2:
+            await asyncio.sleep(0)
+
+    asyncio.run(run())
+    assert order == ["responses", "round"]
 
 
 @pytest.mark.parametrize(("count", "is_usual"), [(363, True), (364, False), (1500, False)])

@@ -22,6 +22,7 @@ from rocinante.errors import InvalidArgument, OutcomeUnknown, ResourceExhausted,
 from rocinante.identity import format_id
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.metadata import reason_metadata
+from rocinante.net.scheduler import get_scheduler
 from rocinante.net.server_call import IncomingCall
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, TransportCall, session_from_metadata
@@ -184,7 +185,8 @@ class FlowWriteScheduler:
         bridge = self._shared.bridge
         if self._rounds_in_flight < constants.FLOW_ROUNDS_IN_FLIGHT:
             self._is_round_scheduled = True
-            bridge.call_soon(self._start_round)
+            # In the next iteration, the last round's responses have left, and the requests since then have been read.
+            bridge.loop.call_soon(get_scheduler(bridge.loop).call_now, self._start_round)
         elif self._wait_timer is None:
             self._wait_timer = bridge.loop.call_later(constants.FLOW_ROUND_WAIT_S_MAX, self._start_round)
 
