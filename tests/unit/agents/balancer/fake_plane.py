@@ -47,4 +47,4 @@ class FakePlane:
 
     def cut(self, plan):
         self._begin("cut")
-        return sum(self.flows.pop(backend, 0) for backend in plan["web"].ending)
+        return sum(self.flows.pop(backend, 0) for item in plan.values() for backend in item.ending)
