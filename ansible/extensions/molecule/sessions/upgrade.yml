@@ -26,6 +26,7 @@
     - name: Verify that the generated files have fingerprints
       ansible.builtin.command:
         cmd: grep --quiet X-Affinity-Config /etc/nginx/conf.d/rocinante.conf
+      become: true
       changed_when: false
       delegate_to: "{{ item }}"
       loop: [dc1a, dc1b]
