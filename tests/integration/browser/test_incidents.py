@@ -195,8 +195,8 @@ def test_runbook_dialog_shows_code_and_follows_links(page: DemoPage) -> None:
     page.open()
     page.node.peer_alerts["node3"] = (make_flows_full_alert("node3", 750),)
     page.wait_text("alerts", "no room for more flows")
-    page.run_script("document.querySelector('#alerts a[href^=docs]').href = 'docs/conntrack.md#set-up-two-gateways'")
-    page.click("#alerts a[href^='docs']")
+    link = "document.querySelector('#alerts a[href^=docs]')"  # each update of the page restores its target
+    page.run_script(f"{link}.href = 'docs/conntrack.md#set-up-two-gateways'; {link}.click()")
     page.wait_dialog("Set up two gateways")
     code = page.run_script("return [...document.querySelectorAll('dialog li pre')].map((block) => block.textContent)")
     assert (ROOT / "docs/examples/gateway/keepalived.conf").read_text() in code

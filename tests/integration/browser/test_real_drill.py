@@ -16,6 +16,7 @@ from tests.support.tools import requires
 pytestmark = [
     pytest.mark.root,
     pytest.mark.slow,
+    pytest.mark.exclusive,  # the traffic stays in dc2 for only a few seconds
     requires("chromium", "chromedriver", "ip", "nft", "bird", "curl", "conntrack"),
 ]
 
