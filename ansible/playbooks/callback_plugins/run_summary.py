@@ -69,6 +69,7 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
         self._in_collection = False
         self._has_played = False
         self._changes: dict[str, list[str]] = {}
+        self._unconfirmed: dict[str, list[str]] = {}
         self._last_failures: dict[str, str] = {}
         self._summaries: list[dict[str, Any]] = []
         self._down: set[str] = set()
@@ -120,6 +121,7 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
     def v2_runner_on_unreachable(self, result: Any) -> None:
         host, task, _ = unpack(result)
         if not task.ignore_unreachable:
+            self._unconfirmed[task.delegate_to or host] = [task.name]  # the connection may have ended after its start
             self._last_failures[host] = "the host is unreachable (exclude it with --limit if it stays down)"
 
     def v2_playbook_on_stats(self, stats: Any) -> None:
@@ -146,6 +148,7 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
         for hosts, tasks in group_by_tasks(self._changes):
             yield f"{label} on {hosts}:"
             yield from (f"  - {task}" for task in tasks)
+        yield from (f"Result unknown on {hosts}: {tasks[0]}" for hosts, tasks in group_by_tasks(self._unconfirmed))
 
     def _describe_left_out(self) -> Iterable[str]:
         hosts = [host for summary in self._summaries for host in summary["left_out"]] + sorted(self._down)

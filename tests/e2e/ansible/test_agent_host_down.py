@@ -95,6 +95,6 @@ def test_host_that_is_not_excluded_fails_the_run(hosts: LocalHosts) -> None:
     status, _ = hosts.run_playbook("playbooks/agents.yml")
     assert status != 0
     summary = (hosts.root / "play.log").read_text().partition("\nSUMMARY")[2]
-    assert "Changed: nothing" in summary
+    assert "Changed: nothing\nResult unknown on proxy: " in summary
     assert "Failed on proxy: the host is unreachable (exclude it with --limit" in summary
     assert "run agents.yml again" in summary
