@@ -140,7 +140,7 @@ STATE: Final = (
             "        return self._outcomes.get((session, seq))\n",
             "        if (session, seq) in self._outcomes:\n"
             "            entry.seqs = sorted(set(entry.seqs) - {seq})\n"
-            "            self._discard_outcomes(session, [seq])\n"
+            "            del self._outcomes[session, seq]\n"
             "        return None\n",
         ),
         script="tests/unit/state/test_sessions.py::test_each_command_executes_at_most_once",

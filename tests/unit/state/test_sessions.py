@@ -196,7 +196,7 @@ def test_each_command_executes_at_most_once(data: st.DataObject) -> None:
         results: dict[tuple[int, int], object] = {}
         generation = dict.fromkeys((1, 2, 3), 0)
         steps = st.tuples(st.sampled_from([1, 2, 3]), st.integers(0, 8), st.integers(0, 8))
-        for session, seq, ack in data.draw(st.lists(steps, max_size=60)):
+        for session, seq, ack in data.draw(st.lists(steps, min_size=30, max_size=60)):
             if seq == 0:
                 if not driver.machine.has_session(session):
                     generation[session] += 1
