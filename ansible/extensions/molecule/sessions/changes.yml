@@ -10,11 +10,12 @@
     - name: Log users in
       ansible.builtin.import_tasks: ../tasks/start_shoppers.yml
 
-    - name: Generate the files for the agent's port
+    - name: Verify that the upgrade has generated the current files
       ansible.builtin.include_tasks: ../tasks/run_hooked.yml
       vars:
         run_vars: {rocinante_affinity_listen: "127.0.0.1:8082"}
-        run_hooked: [dc1a, dc1b]
+        run_changes: false
+        run_hooked: []
 
     - name: Preview the change of the listener
       ansible.builtin.include_tasks: ../tasks/run_hooked.yml
