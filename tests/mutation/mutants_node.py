@@ -38,7 +38,7 @@ DISK: Final = (
         "log compaction drops entries that the snapshot does not cover",
         "paper, figure 13",
         ("storage/wal.py", "first=max(state.first, keep_from)", "first=max(state.first, state.last + 1)"),
-        seed=3,
+        seed=1,
     ),
 )
 
