@@ -4,15 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from rocinante.client import Client
-from rocinante.errors import AlreadyExists, FailedPrecondition, NotFound, RocinanteError, Unavailable
-from rocinante.raft.types import ConfigChange, MembershipConfig, ProposalDropped, RaftRole
-from rocinante.server.interfaces import ClusterMember
-from rocinante.server.node.consensus.membership import MembershipManager
+from rocinante.errors import AlreadyExists, FailedPrecondition, NotFound
 from rocinante.server.node.constants import FINAL_SNAPSHOT_ENTRIES_MIN
 from tests.integration.node.helpers import (
     CAMPAIGN_LOG_TEXT,
@@ -200,37 +196,6 @@ def test_unstarted_learner_cannot_be_promoted(tmp_path: Path) -> None:
         change_membership(cluster, lambda c: c.cluster.promote(node2), {"node1": "voter", "node2": "voter"}, [1, 2])
         cluster.put(2, "promotion/both", "v")
         assert cluster.get(1, "promotion/both") == "v"
-
-
-class StubRaftCore:
-    """A stub of the Raft core that drops every membership change."""
-
-    leader = 1
-
-    def __init__(self, role: RaftRole) -> None:
-        self.role = role
-
-    def propose_config_change(self, _change: ConfigChange) -> tuple[int, int]:
-        raise ProposalDropped("not the leader", self.leader)
-
-
-@pytest.mark.parametrize(("role", "error_type"), [(RaftRole.LEADER, AlreadyExists), (RaftRole.FOLLOWER, Unavailable)])
-@pytest.mark.parametrize("identifier", [2, 3])
-def test_only_leader_rejects_duplicate_member(
-    role: RaftRole, error_type: type[RocinanteError], identifier: int
-) -> None:
-    """A follower may not know yet that the member was removed, so it returns Unavailable and the client retries on the
-    leader."""
-    known = {
-        number: ClusterMember(number, f"node{number}", "127.0.0.1", 35000 + number, 8000 + number) for number in (1, 2)
-    }
-    unused: Any = None
-    membership = MembershipManager(
-        1, MembershipConfig(voters=frozenset(known)), known, transport=unused, snapshots=unused
-    )
-    core: Any = StubRaftCore(role)
-    with pytest.raises(error_type):
-        membership.propose_add(core, ClusterMember(identifier, "node2", "127.0.0.1", 36000, 9000), voter=False)
 
 
 def test_removed_node_detects_removal_after_restart_from_snapshot(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rocinante.identity import format_id, server_id
+from rocinante.server.interfaces import build_member
 from tests.integration.rest.harness import RestHarness
 
 NEW_MEMBER = {"address": "2001:DB8:0::14", "port": 35002, "name": "node2", "rest": 8002}
@@ -80,6 +81,16 @@ def test_unknown_member_cannot_be_promoted_or_removed(shared: RestHarness, membe
     assert "is not a member; the members are node1" in shared.error(
         "POST", f"/v1/members/{member}/promote", 404, json={}
     )
+
+
+def test_lagging_node_finds_new_member(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    def catch_up(**options):
+        rest.node.add_member(build_member("127.0.0.1", 35002, name="node2", rest=0), voter=False).result()
+        return read(**options)
+
+    read = rest.node.read
+    monkeypatch.setattr(rest.node, "read", catch_up)
+    assert len(rest.json("DELETE", "/v1/members/node2")["members"]) == 1
 
 
 def test_cross_site_form_cannot_promote_member(rest: RestHarness) -> None:

@@ -94,8 +94,7 @@ class ClusterService(GrpcService):
         return self._build_members_response(await ctx.wait(self._node.remove_member(request.id)))
 
     async def transfer_leader(self, ctx: GrpcContext, request: pb.TransferLeaderRequest) -> pb.TransferLeaderResponse:
-        leader = await ctx.wait(self._node.transfer_leader(request.to))
-        return pb.TransferLeaderResponse(leader=leader)
+        return pb.TransferLeaderResponse(leader=await cluster.transfer_leader(ctx, request.to))
 
     async def set_time(self, ctx: GrpcContext, request: pb.SetTimeRequest) -> pb.SetTimeResponse:
         previous_ms, now_ms = await cluster.set_time(ctx, request.expected_ms)

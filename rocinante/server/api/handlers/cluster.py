@@ -1,5 +1,5 @@
-"""Request handlers for cluster operations: adding members, finalizing an upgrade, setting the cluster time, managing
-client sessions, listing events, and waiting for a write to reach a node or datacenter."""
+"""Request handlers for cluster operations: adding and finding members, finalizing an upgrade, setting the cluster time,
+managing client sessions, listing events, and waiting for a write to reach a node or datacenter."""
 
 from __future__ import annotations
 
@@ -11,9 +11,17 @@ from typing import Final, NamedTuple, TypeVar
 
 from rocinante.errors import FailedPrecondition, OutcomeUnknown
 from rocinante.formats.health import AGENT_KINDS, FLOW_DATA_KINDS
+from rocinante.identity import format_id, parse_id
 from rocinante.server.api.handlers.context import RequestContext
 from rocinante.server.auth.principal import Principal
-from rocinante.server.interfaces import ClusterEvent, Incident, ProposalOutcome, SessionRequestId, build_member
+from rocinante.server.interfaces import (
+    ClusterEvent,
+    ClusterMember,
+    Incident,
+    ProposalOutcome,
+    SessionRequestId,
+    build_member,
+)
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.command import CommandKind
 
@@ -28,6 +36,34 @@ async def add_member(ctx: RequestContext, address: str, port: int, *, name: str,
     InvalidArgument, AlreadyExists or FailedPrecondition."""
     member = build_member(address, port, name=name, rest=rest)
     return await ctx.run_node_mutation(lambda: ctx.node.add_member(member, voter=voter))
+
+
+async def find_member(ctx: RequestContext, member_ref: str) -> ClusterMember | None:
+    """Returns the member with the given name, IP:PORT or ID, or None.
+
+    This node may not have applied the member's addition yet, so it returns None only after a linearizable read."""
+    if member := _match_member(ctx.node.members()[0], member_ref):
+        return member
+    await ctx.read(linearizable=True)
+    return _match_member(ctx.node.members()[0], member_ref)
+
+
+def _match_member(members: Sequence[ClusterMember], member_ref: str) -> ClusterMember | None:
+    for member in members:
+        if member_ref in {member.name, member.endpoint}:
+            return member
+    try:
+        member_id = parse_id(member_ref)
+    except ValueError:
+        return None
+    return next((member for member in members if member.id == member_id), None)
+
+
+async def transfer_leader(ctx: RequestContext, to: int) -> int:
+    """Transfers leadership to a member, or to the best voter if `to` is 0. Returns the new leader's ID."""
+    if to:
+        await find_member(ctx, format_id(to))  # so that the node does not reject a new member
+    return await ctx.run_node_mutation(partial(ctx.node.transfer_leader, to))
 
 
 async def finalize_upgrade(ctx: RequestContext) -> int:

@@ -23,7 +23,7 @@ from rocinante.formats.datacenter_links import LinkAction, conflict_to_json, lin
 from rocinante.formats.dataclass_convert import dataclass_to_dict
 from rocinante.formats.health import NODE_METRIC_NAMES, ClusterEvent, Incident, TrafficSummary, event_to_json
 from rocinante.formats.snapshot_file import HEADER_BYTES, SavedSnapshot, encode_header
-from rocinante.identity import format_id, parse_id
+from rocinante.identity import format_id
 from rocinante.server.api.handlers import agent_reports, cluster
 from rocinante.server.api.handlers.context import parse_session_id
 from rocinante.server.api.rest import constants
@@ -65,7 +65,7 @@ from rocinante.server.auth.permissions import (
     READ_ALL_KEYS,
     READ_FLOWS,
 )
-from rocinante.server.interfaces import ClusterMember, NodeInterface
+from rocinante.server.interfaces import NodeInterface
 
 routes, admin_routes, session_routes, link_routes, traffic_routes = map(
     RouteGroup, ("status", "admin", "sessions", "links", "flows")
@@ -263,26 +263,14 @@ def remove_member(ctx: RestContext) -> RestResponse:
 
 def _change_member(ctx: RestContext, change: Callable[[int], Future[int]]) -> RestResponse:
     """Applies a membership change to the member named in the request path."""
-    member_ref, (current_members, _) = ctx[MEMBER], ctx.node.members()
-    target = find_member(current_members, member_ref)
+    member_ref = ctx[MEMBER]
+    target = ctx.run_synchronously(cluster.find_member(ctx, member_ref))
     if target is None:
         raise NotFound(
             f"{member_ref[:100]!r} is not a member; the members are "
-            f"{', '.join(member.name for member in current_members)}"
+            f"{', '.join(member.name for member in ctx.node.members()[0])}"
         )
     return _build_members_response(ctx, ctx.run_synchronously(ctx.run_node_mutation(partial(change, target.id))))
-
-
-def find_member(members: tuple[ClusterMember, ...], member_ref: str) -> ClusterMember | None:
-    """Returns the member with the given name, IP:PORT or ID, or None."""
-    for member in members:
-        if member_ref in {member.name, member.endpoint}:
-            return member
-    try:
-        member_id = parse_id(member_ref)
-    except ValueError:
-        return None
-    return next((member for member in members if member.id == member_id), None)
 
 
 # --- client sessions, which make a retried write apply only once
@@ -526,14 +514,15 @@ def stop(ctx: RestContext) -> JsonObject:
 )
 def transfer(ctx: RestContext) -> JsonObject:
     """Transfers leadership to another member."""
-    target_ref, (members, _) = ctx.fields.get("to", ""), ctx.node.members()
+    target_ref = ctx.fields.get("to", "")
     ctx.audit_subject = f"to: {target_ref or 'the best'}"
-    target = find_member(members, target_ref) if target_ref else None
+    target = ctx.run_synchronously(cluster.find_member(ctx, target_ref)) if target_ref else None
+    members, _ = ctx.node.members()
     if target_ref and target is None:
         raise InvalidArgument(
             "to", f"{target_ref[:100]!r} is not a member; the members are {', '.join(m.name for m in members)}"
         )
-    leader = ctx.run_synchronously(ctx.run_node_mutation(lambda: ctx.node.transfer_leader(target.id if target else 0)))
+    leader = ctx.run_synchronously(cluster.transfer_leader(ctx, target.id if target else 0))
     name, endpoint = next(((member.name, member.endpoint) for member in members if member.id == leader), ("", ""))
     return {"leader": format_id(leader), "leader_name": name, "leader_endpoint": endpoint}
 

@@ -191,17 +191,18 @@ class MembershipManager:
     def propose_add(self, core: Raft, member: ClusterMember, *, voter: bool) -> tuple[int, int]:
         """Proposes adding a member, and returns the index and term of the entry. Raises `RocinanteError` if the change
         is rejected."""
-        if core.role is RaftRole.LEADER:  # a follower may not know yet that a member was removed
-            if member.id in self._config.members:
-                raise AlreadyExists(f"{member.endpoint} is already a member")
-            if any(existing.name == member.name for existing in self.published[0]):
-                raise AlreadyExists(f"name: {member.name!r} is already used by another member")
+        self._require_current_leader(core)
+        if member.id in self._config.members:
+            raise AlreadyExists(f"{member.endpoint} is already a member")
+        if any(existing.name == member.name for existing in self.published[0]):
+            raise AlreadyExists(f"name: {member.name!r} is already used by another member")
         kind = ConfigChangeKind.ADD_VOTER if voter else ConfigChangeKind.ADD_LEARNER
         return self._propose_config_change(
             core, ConfigChange((SingleConfigChange(kind, member.id),), context=encode_members([member]))
         )
 
     def propose_promote_learner(self, core: Raft, node_id: int) -> tuple[int, int]:
+        self._require_current_leader(core)
         if node_id not in self._config.members:
             raise NotFound(f"id: {format_id(node_id)} is not a member")
         if node_id not in self._config.learners:
@@ -209,9 +210,7 @@ class MembershipManager:
                 f"{self.get_member_name(node_id)} {error_fragments.ALREADY_VOTER}", reason=Reason.ALREADY_VOTER
             )
         peer = core.status().peers.get(node_id)
-        if core.role is RaftRole.LEADER and (
-            peer is None or not peer.is_active or self._is_learner_lagging(core, peer.match)
-        ):
+        if peer is None or not peer.is_active or self._is_learner_lagging(core, peer.match):
             lag = core.log.last_index - (peer.match if peer else 0)
             raise FailedPrecondition(
                 f"{self.get_member_name(node_id)} is {lag} entries behind; promote it once it has caught up"
@@ -237,22 +236,25 @@ class MembershipManager:
         return core.log.last_index - match > constants.PROMOTE_LAG_ENTRIES_MAX
 
     def propose_remove(self, core: Raft, node_id: int) -> tuple[int, int]:
+        self._require_current_leader(core)
         if node_id not in self._config.members:
             raise NotFound(f"id: {format_id(node_id)} is not a member")
         return self._propose_config_change(core, ConfigChange((SingleConfigChange(ConfigChangeKind.REMOVE, node_id),)))
 
-    def _propose_config_change(self, core: Raft, change: ConfigChange) -> tuple[int, int]:
+    def _require_current_leader(self, core: Raft) -> None:
+        """Raises Unavailable on a node whose list of members may be outdated, so that it judges no request by it."""
+        if core.role is not RaftRole.LEADER:
+            hint = f"send the request to {self.get_member_name(core.leader)}" if core.leader else "no leader is known"
+            raise Unavailable(f"only the leader can change the membership; {hint}", leader=core.leader)
+        if core.log.term(core.log.applied) != core.term:
+            reason = "the leader has not applied an entry of its term yet"
+            raise Unavailable(f"cannot change the membership right now: {reason}", leader=core.leader)
+
+    @staticmethod
+    def _propose_config_change(core: Raft, change: ConfigChange) -> tuple[int, int]:
         try:
             return core.propose_config_change(change)
         except ProposalDropped as error:
-            if core.role is RaftRole.LEADER:
-                raise Unavailable(
-                    f"cannot change the membership right now: {error.reason}", leader=core.leader
-                ) from error
-            hint = f"send the request to {self.get_member_name(core.leader)}" if core.leader else "no leader is known"
-            raise Unavailable(f"only the leader can change the membership; {hint}", leader=core.leader) from error
+            raise Unavailable(f"cannot change the membership right now: {error.reason}", leader=core.leader) from error
         except InvalidChange as error:
-            # A new leader accepts changes only after it has applied an entry from its own term.
-            if core.log.term(core.log.applied) != core.term:
-                raise Unavailable(f"cannot change the membership right now: {error}", leader=core.leader) from error
             raise FailedPrecondition(str(error)) from error

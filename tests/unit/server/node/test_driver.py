@@ -7,11 +7,11 @@ from collections.abc import Callable
 
 import pytest
 
-from rocinante.errors import Unavailable
+from rocinante.errors import AlreadyExists, NotFound, Unavailable
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.types import EntryKind, Message, MessageType, RaftEntry, RaftRole
-from rocinante.server.interfaces import SessionRequestId
+from rocinante.server.interfaces import ClusterMember, SessionRequestId
 from rocinante.server.node.persistence.apply import CommittedEntries
 from rocinante.server.peers.codec import EncodedMessage
 from rocinante.state import command
@@ -232,6 +232,32 @@ def test_queued_proposal_is_forwarded_when_in_flight_proposal_completes() -> Non
         assert len(sent) == 3
 
 
+@pytest.mark.parametrize(
+    ("method", "arguments", "error_type"),
+    [
+        ("propose_add", {"member": ClusterMember(PEER, "new", "127.0.0.1", 1, 2), "voter": False}, AlreadyExists),
+        ("propose_add", {"member": ClusterMember(9, "node2", "127.0.0.1", 1, 2), "voter": False}, AlreadyExists),
+        ("propose_promote_learner", {"node_id": 9}, NotFound),
+        ("propose_remove", {"node_id": 9}, NotFound),
+    ],
+)
+def test_only_current_leader_rejects_membership_change(method, arguments, error_type) -> None:
+    """Any other node may have an outdated list of members, so the client must retry."""
+    with ManualNode.follower() as node:
+        core, propose = node.core, getattr(node.node.replica.membership, method)
+        with pytest.raises(Unavailable, match="only the leader"):
+            propose(core, **arguments)
+        core.campaign()
+        node.settle()
+        node.feed(raft_message(MessageType.PRE_VOTE_RESPONSE, term=3))
+        node.feed(raft_message(MessageType.VOTE_RESPONSE, term=3))
+        with pytest.raises(Unavailable, match="has not applied"):
+            propose(core, **arguments)
+        node.feed(raft_message(MessageType.APPEND_RESPONSE, term=3, log_index=core.log.last_index))
+        with pytest.raises(error_type):
+            propose(core, **arguments)
+
+
 def test_membership_change_is_retryable_until_leader_applies() -> None:
     with ManualNode.follower() as node:  # has an uncommitted entry from the previous leader
         core, membership = node.core, node.node.replica.membership
@@ -240,11 +266,11 @@ def test_membership_change_is_retryable_until_leader_applies() -> None:
         node.feed(raft_message(MessageType.PRE_VOTE_RESPONSE, term=3))
         node.feed(raft_message(MessageType.VOTE_RESPONSE, term=3))
         assert core.role is RaftRole.LEADER
-        with pytest.raises(Unavailable, match="has not committed an entry in its term"):
+        with pytest.raises(Unavailable, match="has not applied an entry of its term"):
             membership.propose_remove(core, THIRD)
         node.feed(raft_message(MessageType.APPEND_RESPONSE, term=3, log_index=core.log.last_index))
         applied, core.log.applied = core.log.applied, core.log.applied - 2  # the state machine lags behind
-        with pytest.raises(Unavailable, match="an earlier membership change may still be pending"):
+        with pytest.raises(Unavailable, match="has not applied an entry of its term"):
             membership.propose_remove(core, THIRD)
         core.log.applied = applied
         assert membership.propose_remove(core, THIRD) == (core.log.last_index, 3)

@@ -13,11 +13,13 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
+from rocinante.identity import format_id
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.call import GrpcContext, GrpcSharedResources, RpcMethod
 from rocinante.server.api.grpc.etcd.service import EtcdService
 from rocinante.server.api.grpc.etcd.snapshot_db import EtcdSnapshotStream, compute_keys_hash
+from rocinante.server.api.handlers import cluster
 from rocinante.server.auth.audit import AuditRecord
 from rocinante.server.auth.permissions import ADMIN, ADMIN_READ_ONLY, ANY_PERMISSION
 from rocinante.server.interfaces import ClusterMember, build_member
@@ -125,7 +127,7 @@ class MaintenanceService(EtcdService):
         return pb.HashKVResponse(header=self._build_header(), hash=result.hash, compact_revision=result.compacted)
 
     async def move_leader(self, ctx: GrpcContext, request: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
-        await ctx.wait(self._node.transfer_leader(request.targetID))
+        await cluster.transfer_leader(ctx, request.targetID)
         return pb.MoveLeaderResponse(header=self._build_header())
 
     async def snapshot(self, ctx: GrpcContext, _request: pb.SnapshotRequest) -> None:
@@ -171,10 +173,6 @@ class MemberService(EtcdService):
         url = f"{self._shared.scheme}://{member.endpoint}"
         return pb.Member(ID=member.id, name=member.name, peerURLs=[url], clientURLs=[url], isLearner=member.learner)
 
-    def _check_member_exists(self, member_id: int) -> None:
-        if member_id not in {member.id for member in self._node.members()[0]}:
-            raise NotFound("etcdserver: member not found")
-
     async def list(self, ctx: GrpcContext, request: pb.MemberListRequest) -> pb.MemberListResponse:
         if request.linearizable:
             await ctx.read(linearizable=True)
@@ -188,12 +186,12 @@ class MemberService(EtcdService):
         return pb.MemberAddResponse(header=self._build_header(), member=added, members=members)
 
     async def remove(self, ctx: GrpcContext, request: pb.MemberRemoveRequest) -> pb.MemberRemoveResponse:
-        self._check_member_exists(request.ID)
+        await _check_member_exists(ctx, request.ID)
         await ctx.wait(self._node.remove_member(request.ID))
         return pb.MemberRemoveResponse(header=self._build_header(), members=self._list_member_messages())
 
-    async def update(self, _ctx: GrpcContext, request: pb.MemberUpdateRequest) -> pb.MemberUpdateResponse:
-        self._check_member_exists(request.ID)
+    async def update(self, ctx: GrpcContext, request: pb.MemberUpdateRequest) -> pb.MemberUpdateResponse:
+        await _check_member_exists(ctx, request.ID)
         if _member_from_urls(request.peerURLs).id != request.ID:
             raise FailedPrecondition(
                 "a member's address cannot be changed, because its ID is derived from it: "
@@ -202,9 +200,14 @@ class MemberService(EtcdService):
         return pb.MemberUpdateResponse(header=self._build_header(), members=self._list_member_messages())
 
     async def promote(self, ctx: GrpcContext, request: pb.MemberPromoteRequest) -> pb.MemberPromoteResponse:
-        self._check_member_exists(request.ID)
+        await _check_member_exists(ctx, request.ID)
         await ctx.wait(self._node.promote_member(request.ID))
         return pb.MemberPromoteResponse(header=self._build_header(), members=self._list_member_messages())
+
+
+async def _check_member_exists(ctx: GrpcContext, member_id: int) -> None:
+    if not await cluster.find_member(ctx, format_id(member_id)):
+        raise NotFound("etcdserver: member not found")
 
 
 def _member_from_urls(urls: Iterable[str]) -> ClusterMember:
