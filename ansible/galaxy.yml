@@ -1,6 +1,6 @@
 namespace: rocinante
 name: cluster
-version: 0.11.0-dev.0
+version: 0.12.0-dev.0
 readme: README.md
 authors:
   - The Rocinante developers

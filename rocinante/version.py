@@ -2,7 +2,7 @@
 
 from typing import Final
 
-__version__: Final = "0.11.0.dev0"
+__version__: Final = "0.12.0.dev0"
 PROTOCOL_VERSION: Final = 2
 PROTOCOL_VERSION_OLDEST: Final = 2
 """The oldest peer protocol version that a node accepts. Adjacent versions interoperate, which allows rolling

@@ -17,8 +17,8 @@ import pytest
 
 from tests.support.tools import ROOT
 
-PREVIOUS_RELEASE: Final = "0.10.0"
-COMMITS: Final = {PREVIOUS_RELEASE: "a19694b7e686caa8a499d6283e2e2ff279301fd7"}
+PREVIOUS_RELEASE: Final = "0.11.0"
+COMMITS: Final = {PREVIOUS_RELEASE: "7345cbbd57860b5babddf3bee349090a3fb8ab63"}
 """Maps a release to the commit that it was built from."""
 _CACHE_DIR: Final = ROOT / ".pytest_cache" / "d" / "releases"
 
