@@ -1,8 +1,6 @@
 """Build steps that pyproject.toml cannot express: bundles the web UI (www/) so that an installed Rocinante can serve
 it, and compiles the modules of rocinante/compiled.py where possible."""
 
-from __future__ import annotations
-
 import runpy
 import shutil
 from pathlib import Path

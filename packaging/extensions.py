@@ -3,8 +3,6 @@
 The setup.py of each distribution uses `define_extensions` and `BuildWithCython`. Run as a script, as `make` does, it
 brings the compiled modules in the source tree up to date. With `--can-compile`, it only tests the compiler."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import runpy

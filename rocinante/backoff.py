@@ -1,7 +1,5 @@
 """Exponential backoff between retries."""
 
-from __future__ import annotations
-
 from random import Random
 
 

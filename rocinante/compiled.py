@@ -3,8 +3,6 @@
 `packaging/extensions.py` builds them. Python imports a compiled module in preference to the source file beside it.
 Without one, it runs the source, which gives the same results more slowly."""
 
-from __future__ import annotations
-
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 from typing import Final

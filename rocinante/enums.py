@@ -1,7 +1,5 @@
 """An integer enum whose members also compare equal to their names."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 

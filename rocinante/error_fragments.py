@@ -8,8 +8,6 @@ The errors that the state machine raises while it applies a well-formed command 
 store them, so their full text is part of the replicated state and of its digest. Errors about malformed input may be
 reworded, because a node rejects such input before it proposes a command."""
 
-from __future__ import annotations
-
 import re
 from enum import StrEnum
 from typing import Final

@@ -4,8 +4,6 @@
 `HTTP_STATUS`, and the CLI with an exit status. `message` is human-readable. If a request field is invalid, the message
 starts with the field's name. `reason` distinguishes errors that share a code but call for different reactions."""
 
-from __future__ import annotations
-
 import copyreg
 from enum import StrEnum
 from typing import Any, Final

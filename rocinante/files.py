@@ -1,7 +1,5 @@
 """Replaces small files atomically, and makes changes to files and directories durable."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Literal

@@ -3,8 +3,6 @@
 The collector pauses all threads for up to a microsecond per object that it scans. Almost none of Rocinante's objects
 are cyclic garbage that only the collector could free."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 The ID computation must never change. IDs are stored in data directories and sent between nodes, so a node with
 different IDs would reject its own data and its peers."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from functools import lru_cache

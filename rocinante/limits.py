@@ -3,8 +3,6 @@
 A component's own limits are in its `constants.py`, and those of the Raft core are in `raft/options.py`. Values that
 come from a measurement or from another system have a comment that says so."""
 
-from __future__ import annotations
-
 from typing import Final
 
 KIB: Final = 1024

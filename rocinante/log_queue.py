@@ -7,8 +7,6 @@ Inside the block, everything that Python writes to the stream goes through the q
 warnings and tracebacks. If the reader stalls, the queue drops and counts its *oldest* lines, so the last lines before
 an exit are preserved. Leaving the block waits for the queue to drain, with a timeout."""
 
-from __future__ import annotations
-
 import io
 import os
 import select
@@ -107,7 +105,7 @@ class LogQueue:
                     self._write(item.content)
                 else:
                     item.content()
-            except (OSError, ValueError):  # the reader has exited, the disk is full, or the stream is closed
+            except OSError, ValueError:  # the reader has exited, the disk is full, or the stream is closed
                 with self._changed:
                     self.dropped += item.line_count
 
@@ -183,7 +181,7 @@ def queued_output(name: Literal["stdout", "stderr"]) -> Iterator[None]:
     try:
         original.flush()
         queue = LogQueue(original.fileno())
-    except (AttributeError, OSError, ValueError):
+    except AttributeError, OSError, ValueError:
         queue = None
     if queue is None:
         yield

@@ -1,7 +1,5 @@
 """The clocks and random number generator used by a node's components. Simulations replace them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -11,8 +11,6 @@ The node starts before the first test that needs it, which takes a few seconds, 
 pytest loads this module automatically as a plugin of the installed package, so the rest of Rocinante is imported
 lazily."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final

@@ -11,8 +11,6 @@
 - Leaked processes, namespaces and mounts fail the run (see `tests.support.leaks`).
 """
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import os

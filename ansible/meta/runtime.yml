@@ -1,4 +1,4 @@
 ---
-requires_ansible: ">=2.17.0"
+requires_ansible: ">=2.22.0"
 action_groups:
   backends: [backend, backend_info]

@@ -6,8 +6,6 @@ outside the image, so nothing is compiled or downloaded inside it and it contain
 `--base debootstrap` also builds the base image from Debian packages, for hosts that cannot reach an image registry. The
 base is cached in .deps."""
 
-from __future__ import annotations
-
 import argparse
 import runpy
 import shutil

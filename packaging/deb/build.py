@@ -16,8 +16,6 @@ are owned by root, and bytecode is compiled at install time.
 
 `--version` overrides the version of the package and of `rocinante version`, for upgrade tests."""
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import hashlib

@@ -5,8 +5,6 @@
 
 Apart from the standard sections around it, all text comes from the help."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Iterator

@@ -1,23 +1,22 @@
 # The part of the `cython` module that the compiled modules use. To mypy, every C integer is an int.
 import builtins
 from collections.abc import Callable
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
-_T = TypeVar("_T")
-uchar: TypeAlias = builtins.int
-ushort: TypeAlias = builtins.int
-int: TypeAlias = builtins.int  # noqa: A001
-uint: TypeAlias = builtins.int
-longlong: TypeAlias = builtins.int
-ulonglong: TypeAlias = builtins.int
-Py_ssize_t: TypeAlias = builtins.int
-bint: TypeAlias = builtins.int
-void: TypeAlias = None
+type uchar = builtins.int
+type ushort = builtins.int
+type int = builtins.int  # noqa: A001
+type uint = builtins.int
+type longlong = builtins.int
+type ulonglong = builtins.int
+type Py_ssize_t = builtins.int
+type bint = builtins.int
+type void = None
 compiled: bool
 const: Any
 
 class _Section:
-    def __call__(self, function: _T) -> _T: ...
+    def __call__[T](self, function: T) -> T: ...
     def __enter__(self) -> None: ...
     def __exit__(self, *error: object) -> None: ...
 
@@ -29,7 +28,7 @@ gil: _Section
 inline: _Section
 nogil: _Section
 
-def boundscheck(is_on: bool) -> Callable[[_T], _T]: ...
-def exceptval(value: builtins.int = ..., *, check: bool) -> Callable[[_T], _T]: ...
+def boundscheck[T](is_on: bool) -> Callable[[T], T]: ...
+def exceptval[T](value: builtins.int = ..., *, check: bool) -> Callable[[T], T]: ...
 def cast(kind: Any, value: builtins.int) -> builtins.int: ...
-def declare(kind: Any, value: _T) -> _T: ...
+def declare[T](kind: Any, value: T) -> T: ...

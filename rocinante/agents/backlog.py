@@ -1,7 +1,5 @@
 """Measures how far an agent is behind its input. Performs no I/O, and takes the time as an argument."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import Final, NamedTuple

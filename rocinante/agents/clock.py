@@ -9,8 +9,6 @@
 
 Performs no I/O, except that the default time sources read the system clocks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

@@ -12,8 +12,6 @@ is therefore loaded only when its writer has finished:
 For example, a program truncates a file at 0 s, writes half of it, and closes it at 60 s. The agent keeps its previous
 configuration, reports a problem from 5 s on, and loads the file at 62 s."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Limits and intervals that all agents share. Limits that other components also use are in rocinante/limits.py."""
 
-from __future__ import annotations
-
 from typing import Final
 
 AGENT_BATCHES_MAX: Final = 4

@@ -1,8 +1,6 @@
 """Client for the control socket of an agent on this host (control_server.py). Scripts run it frequently, so it keeps
 its imports to a minimum."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

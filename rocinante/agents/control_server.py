@@ -3,8 +3,6 @@
 Each connection carries one request, so keepalived scripts can use `curl --unix-socket` and the CLI client
 (control_client.py) stays simple."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import stat

@@ -1,7 +1,5 @@
 """The fatal error type of the agents, which carries a one-line message and an exit status."""
 
-from __future__ import annotations
-
 from rocinante.errors import EXIT_FAILED
 
 

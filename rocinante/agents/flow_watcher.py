@@ -3,8 +3,6 @@
 The thread (`flow-watch`) uses a bounded queue. While the agent is slow, the node buffers the changes. If too many
 accumulate, or after a cluster outage, the node performs a full sync."""
 
-from __future__ import annotations
-
 import logging
 import os
 import queue

@@ -4,8 +4,6 @@ Servers treat a connection that ends before their protocol's handshake as an err
 after 100 of them without a login in between, however slowly they come, and a balancer's clients may share that
 address."""
 
-from __future__ import annotations
-
 import socket
 import struct
 

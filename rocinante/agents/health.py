@@ -8,8 +8,6 @@ A background thread (`agent-health`) sends the reports with its own client, so a
 agent. The nodes respond to a gateway or director whether another host holds one of its virtual addresses too. It then
 reports that as its own problem."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 import socket

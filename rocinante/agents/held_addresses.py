@@ -4,8 +4,6 @@ privileges, and no netlink socket, which the unit of a director forbids.
 An address counts only on a working interface that responds to ARP or neighbor discovery. On `lo` or a dummy interface,
 many hosts have the same one by design, as with ECMP, anycast and direct routing."""
 
-from __future__ import annotations
-
 import array
 import fcntl
 import ipaddress

@@ -4,8 +4,6 @@ A report vouches for the sockets of one network namespace, so its ID depends on 
 survives a crash or a new configuration of the cluster. It needs no file, which a clone would copy. After a reboot, the
 leader recognizes the host by its name and its addresses, and deletes the previous report (`backends/upkeep.py`)."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

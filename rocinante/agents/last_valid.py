@@ -1,14 +1,11 @@
 """Keeps a copy of the configuration that an agent has accepted, so that a typo cannot prevent its next start."""
 
-from __future__ import annotations
-
 import json
 import logging
 import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from rocinante.errors import ConfigError
 from rocinante.files import write_file_atomically
@@ -16,7 +13,6 @@ from rocinante.limits import MIB
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 _FILE_BYTES_MAX = 64 * MIB
 
 
@@ -27,7 +23,7 @@ class LastValidFiles:
         self._path = directory and directory / "last-valid.json"
         self._list_files = list_files
 
-    def load_at_start(self, load: Callable[[Sequence[Path]], T], paths: Sequence[Path]) -> tuple[T, str]:
+    def load_at_start[T](self, load: Callable[[Sequence[Path]], T], paths: Sequence[Path]) -> tuple[T, str]:
         """Loads `paths`, or else the copy, and then also returns their error. Raises ConfigError if both fail."""
         texts = self.read()
         try:
@@ -64,7 +60,7 @@ class LastValidFiles:
             log.warning("cannot keep the last valid configuration in %s: %s", self._path, error.strerror)
 
 
-def _load_copy(path: Path, load: Callable[[Sequence[Path]], T]) -> T:
+def _load_copy[T](path: Path, load: Callable[[Sequence[Path]], T]) -> T:
     with tempfile.TemporaryDirectory(dir=path.parent) as directory:
         files = {Path(directory, f"{number}.yaml"): text for number, text in enumerate(json.loads(path.read_bytes()))}
         for file, text in files.items():

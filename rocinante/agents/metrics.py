@@ -1,8 +1,6 @@
 """Base class for agent metrics, which are rendered as a progress line, JSON, Prometheus text, and a health report for
 the nodes."""
 
-from __future__ import annotations
-
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 A watch takes several seconds to fail after its node becomes unreachable, and a standby host writes too rarely to notice
 an outage. The probe therefore looks up a nonexistent flow every second, which also yields the cluster time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress

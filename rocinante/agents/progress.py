@@ -1,8 +1,6 @@
 """Prints an agent's progress. On a terminal it updates a single line in place; otherwise it prints a new line every few
 seconds."""
 
-from __future__ import annotations
-
 import time
 from math import isfinite
 from typing import TYPE_CHECKING, Final, TextIO

@@ -6,8 +6,6 @@ if no caller has its cgroup, while theirs still listen: a restarted proxy has a 
 **In doubt, a connection counts, and the report names its user.** That applies to all of them while no caller is known,
 or one is `UNKNOWN_OWNER`. It also applies to those that are older than the agent's knowledge of its callers."""
 
-from __future__ import annotations
-
 import pwd
 import socket
 from collections.abc import Callable, Collection, Container, Mapping

@@ -7,14 +7,12 @@ An `Agent` does its work in iterations. Between iterations, the driver prints th
 to systemd and the cluster's nodes. If the cluster's address or credentials have changed, it gives the agent a new
 connection. The metrics are also served on a Unix socket and a TCP port (control_server.py)."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import uvloop
 from sdnotify import SystemdNotifier
@@ -26,11 +24,8 @@ from rocinante.agents.metrics import AgentMetrics
 from rocinante.agents.progress import ProgressPrinter
 from rocinante.net.http1 import JSON_CONTENT_TYPE, METRICS_CONTENT_TYPE, HttpReply
 
-ClusterT = TypeVar("ClusterT")
-ClusterT_contra = TypeVar("ClusterT_contra", contravariant=True)
 
-
-class Agent(Protocol[ClusterT_contra]):
+class Agent[ClusterT](Protocol):
     """The interface that an agent implements for `AgentDriver`. While one of its coroutines blocks, the control socket
     serves no requests."""
 
@@ -62,14 +57,14 @@ class Agent(Protocol[ClusterT_contra]):
         The flush has a time limit and ends early when `should_abort()` returns True. `AgentDriver` also calls this
         method after a failed start."""
 
-    def replace_cluster(self, cluster: ClusterT_contra, /) -> None:
+    def replace_cluster(self, cluster: ClusterT, /) -> None:
         """Switches to a new cluster connection and closes the previous one."""
 
     def collect_metrics(self) -> AgentMetrics:
         """Returns a snapshot of the agent's metrics."""
 
 
-class AgentDriver(Generic[ClusterT]):
+class AgentDriver[ClusterT]:
     """Runs an agent until `stop` is called or the agent has no more work.
 
     - `control_path` is the path of the control socket, and `metrics_address` is the IP:PORT for Prometheus.

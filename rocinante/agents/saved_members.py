@@ -3,8 +3,6 @@
 All nodes in the agent's configuration may have been replaced while it ran. A new client tries the saved members once
 all configured nodes have failed, and only if those are still the same, so a changed configuration always wins."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Any

@@ -22,8 +22,6 @@ the same time.
 For example, a WebSocket is opened at 12:00:05 and stays open for a week. It holds the sessions with a request at about
 that time, and at most those of the next TTL. All later sessions of its backend expire as usual."""
 
-from __future__ import annotations
-
 import logging
 import math
 from bisect import bisect_left, bisect_right

@@ -2,8 +2,6 @@
 
 A connection is identified by its socket's cookie, which the kernel does not reuse until it reboots."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -3,8 +3,6 @@
 All processes of a unit inherit the same `$STATE_DIRECTORY`. The first agent uses that directory itself. Each further
 agent creates a subdirectory that is named after its addresses, and keeps it in whatever order the agents restart."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Iterable, Iterator

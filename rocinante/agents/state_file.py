@@ -1,7 +1,5 @@
 """A small file next to the control socket in which an agent saves state for the next agent process on the same host."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress
@@ -32,7 +30,7 @@ class JsonStateFile:
     def read(self) -> dict[str, Any]:
         try:
             state = json.loads(self._path.read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return {}
         return state if isinstance(state, dict) else {}
 

@@ -5,8 +5,6 @@ one on the file also sees writes through a bind mount or another hard link, and 
 
 Nothing is known about writes before a watch began, or by another host on a network file system."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterable

@@ -11,15 +11,13 @@ the agent keeps accumulating changes, so the next batch has the latest state of 
 the flows that could not be written. The client's writer preserves the order of updates to a flow
 (client/writer/writer.py)."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from rocinante.agents.constants import AGENT_BATCHES_MAX, AGENT_RETRY_PAUSE_S, AGENT_RETRY_PAUSE_S_MAX
 from rocinante.backoff import Backoff
@@ -45,9 +43,6 @@ class WritableFlow(Protocol):
     @property
     def written_ms(self) -> int:
         """`updated_ms` of the last record written for the flow, or -1 if none was written."""
-
-
-FlowT = TypeVar("FlowT", bound=WritableFlow)
 
 
 class FlowCluster(Protocol):
@@ -133,7 +128,7 @@ class ClientFlowCluster:
 
 
 @dataclass(slots=True, eq=False)
-class PendingFlowBatch(Generic[FlowT]):
+class PendingFlowBatch[FlowT: WritableFlow]:
     """A batch of flows that is being looked up or written."""
 
     flows: list[FlowT]
@@ -182,7 +177,7 @@ class WriteTotals:
     """Latency of the last successful write, in seconds."""
 
 
-class ClusterWriter(Generic[FlowT]):
+class ClusterWriter[FlowT: WritableFlow]:
     """Writes an agent's flows to the cluster without blocking.
 
     Only one thread may call it, but the client's responses arrive on other threads. `clock` returns monotonic

@@ -1,7 +1,5 @@
 """What an agent knows about one backend of a service. Only `BackendPool` changes a record."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from enum import Enum, auto

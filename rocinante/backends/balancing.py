@@ -12,8 +12,6 @@ fades as it catches up.
 
 All randomness comes from the caller's seed, so agents with the same backends and similar counts usually agree."""
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence

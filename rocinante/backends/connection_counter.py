@@ -10,8 +10,6 @@ checks keep opening connections. The rules are:
 - A change from zero is reported at once, and so is a change to zero unless the backend still gets requests. Other
   changes wait for `CONNECTION_REPORT_INTERVAL_S`, because each one is a write to the cluster."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from dataclasses import dataclass

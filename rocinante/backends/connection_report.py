@@ -1,7 +1,5 @@
 """Adds the proxy's connections to a service's report."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Container, Iterable, Mapping
 from itertools import islice

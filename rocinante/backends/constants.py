@@ -1,7 +1,5 @@
 """Limits, defaults and intervals of the backend rules. Each name includes its unit."""
 
-from __future__ import annotations
-
 from typing import Final
 
 SILENCE_BEFORE_CUT_S: Final = 30.0

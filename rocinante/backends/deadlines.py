@@ -1,7 +1,5 @@
 """Decides when and how a drain's deadline disables a backend."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final, NamedTuple

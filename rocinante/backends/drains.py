@@ -1,7 +1,5 @@
 """Decides whether a backend is safe to stop."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace

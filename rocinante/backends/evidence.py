@@ -3,8 +3,6 @@
 **A missing or failed report means unknown, never zero.** Every balancer that may have users must be live, confirm the
 current states, and count no connection. Only the operator can waive that, by excluding its host or datacenter."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator

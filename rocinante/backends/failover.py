@@ -11,8 +11,6 @@
 
 Each report is indexed once. The loss of a host then costs only as much as its own reports."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field

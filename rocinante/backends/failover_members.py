@@ -1,7 +1,5 @@
 """Derives the state of each balancer of a service from its report. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,8 +1,6 @@
 """Collects the facts for failover.py from the index of the status records, and combines the services' results.
 Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 
 from rocinante.backends.constants import BACKEND_LINK_LAG_MS_MAX

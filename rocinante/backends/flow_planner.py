@@ -6,8 +6,6 @@ flows, because its listing may have expired while its datacenter was silent.
 A failed check only steers new flows. A server at its connection limit ignores the checks, and one that stops gracefully
 refuses them, while both still serve their connections. A flow leaves a dead backend only on evidence of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Indexes the balancers' processes by host, and notes which reports a change can make obsolete."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from rocinante.backends.records import BalancerReport

@@ -4,14 +4,12 @@ A fleet's balancers mostly say the same about a backend, so each backend counts 
 report changes no counter, and a changed one only those of the entries that differ. The index depends only on the
 current records and the time, not on the order in which they arrived."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, KeysView, Mapping
 from itertools import chain
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from rocinante.backends import constants
 from rocinante.backends.due_queue import DueQueue
@@ -32,9 +30,6 @@ from rocinante.flows.session import LISTING_PORT, StatusKind, label_session, try
 from rocinante.flows.value import times_ms, unpack_variable_fields
 from rocinante.formats.backends import BackendFailure
 from rocinante.tables.flow_rows import StoredFlow
-
-_K = TypeVar("_K")
-_V = TypeVar("_V")
 
 
 class Balancer(NamedTuple):
@@ -418,21 +413,21 @@ def _subtract_entries(
     return [(address, entry) for address, entry in entries.items() if others.get(address) != entry]
 
 
-def _add_count(counts: dict[_K, int], key: _K, step: int) -> None:
+def _add_count[K](counts: dict[K, int], key: K, step: int) -> None:
     if number := counts.get(key, 0) + step:
         counts[key] = number
     else:
         del counts[key]
 
 
-def _update_members(groups: dict[_K, set[int]], key: _K, instance: int, step: int) -> None:
+def _update_members[K](groups: dict[K, set[int]], key: K, instance: int, step: int) -> None:
     members = groups.setdefault(key, set())
     (members.add if step > 0 else members.remove)(instance)
     if not members:
         del groups[key]
 
 
-def _set_or_remove(values: dict[_K, _V], key: _K, value: _V | None) -> None:
+def _set_or_remove[K, V](values: dict[K, V], key: K, value: V | None) -> None:
     if value is None:
         values.pop(key, None)
     else:

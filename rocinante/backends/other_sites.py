@@ -4,8 +4,6 @@ A director cannot forward new flows to backends that its file lacks, so its `fai
 moves all of its services. It does so only if one of them has no usable backend here, and one other datacenter can serve
 them all. Two datacenters therefore never leave their clients to each other."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Set
 from typing import NamedTuple
 

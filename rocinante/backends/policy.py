@@ -3,8 +3,6 @@
 The affinity agent asks for each request, and a kernel balancer through `flow_planner.py`. HAProxy's agent and a Python
 balancer run no checks, and call `plan_from_view`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Container, Iterable
 from enum import IntEnum, auto

@@ -23,8 +23,6 @@ A backend that responds with the `drainStatus` passes its check, and *drains its
 
 `policy.py` and `balancing.py` choose among the backends, and `report.py` describes them to the cluster."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """What a balancer reports about its ability to take over from the others, and to be replaced by them."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final, NamedTuple
 

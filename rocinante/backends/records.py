@@ -13,12 +13,10 @@ record, each of which is valid alone.
 An *enable marker* takes the place of an intent when a backend is enabled. A deletion would not do, because it has no
 effect on an intent that a partitioned datacenter has not sent yet. Its state is empty."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -37,8 +35,6 @@ from rocinante.flows.timeouts import NO_DEADLINE
 from rocinante.formats.backends import BackendState
 from rocinante.limits import FLOW_APPLICATION_DATA_BYTES_MAX, FORGET_AFTER_S_MAX
 from rocinante.pb.v1 import backend_pb2 as pb
-
-_T = TypeVar("_T")
 
 AFFINITY_AGENT: Final = "affinity agent"
 CONNTRACK_AGENT: Final = "conntrack agent"
@@ -159,7 +155,7 @@ def parse_backend_address(text: str, field: str = "backend") -> Backend:
     return Backend(unmap_address(address), port)
 
 
-def parse_address_keys(by_address: Mapping[str, _T]) -> dict[Backend, _T]:
+def parse_address_keys[T](by_address: Mapping[str, T]) -> dict[Backend, T]:
     """Parses the keys of a mapping, and omits the malformed ones, which a record can contain."""
     return {backend: value for text, value in by_address.items() if (backend := _try_parse_address(text))}
 
@@ -200,7 +196,7 @@ def _decode_change(data: bytes) -> BackendIntent | None:
         message = pb.BackendIntent.FromString(data)
         address = str(parse_backend_address(message.address))
         state = BackendState(message.state or BackendState.ENABLED)
-    except (DecodeError, FlowError, ValueError):
+    except DecodeError, FlowError, ValueError:
         return None
     return BackendIntent(
         message.service,

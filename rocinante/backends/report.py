@@ -1,7 +1,5 @@
 """Builds the entries of a balancer's report, from its `BackendPool` or else from its plan."""
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Collection, Mapping

@@ -3,8 +3,6 @@
 Flows keep their address after its gateway has retired, and a report can be deleted before any other gateway has read
 it. The leader therefore also keeps a record of each address for a week."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from rocinante.backends import constants

@@ -1,7 +1,5 @@
 """The settings of a service, which `agents/services/config.py` loads from a file."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path

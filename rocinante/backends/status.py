@@ -1,7 +1,5 @@
 """Derives the status of a service and its backends from the index of its records."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 A drain waits for each datacenter and agent that may have users of the service. That knowledge must outlast a long
 outage, but must not block drains for an agent that has been replaced."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 
 from rocinante.backends import constants

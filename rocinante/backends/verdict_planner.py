@@ -3,8 +3,6 @@
 The current verdict is compared with the stored one, not with what this node last wrote. One rule therefore covers a new
 result, a new leader, a deleted record and one that a restore brought back."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -4,11 +4,8 @@ Observers with the same backends and the same check form a *check group*. In eac
 group, its *checkers*, check in every round. The others take turns, so a backend gets about five checks per round from a
 group of any size. An observer that the verdict does not mention checks in every round."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Collection, Iterator, Mapping
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -39,9 +36,9 @@ class CheckGroup(NamedTuple):
 
 
 class ServiceVerdict(NamedTuple):
-    backends: Mapping[str, BackendVerdict] = MappingProxyType({})
+    backends: Mapping[str, BackendVerdict] = frozendict()
     """The backends for which an observer reports a failure, by IP:PORT."""
-    groups: Mapping[int, CheckGroup] = MappingProxyType({})
+    groups: Mapping[int, CheckGroup] = frozendict()
     response_wait_ms: int = RESPONSE_WAIT_MS
     sole_observer: int = 0
     """The service's only observer in all datacenters, counting silent ones, or 0 if it has several."""
@@ -51,7 +48,7 @@ class ServiceVerdict(NamedTuple):
     """Those of all reports, so that an agent recognizes the logout of a user who logged in at another host."""
     flapping: frozenset[str] = frozenset()
     """The backends that most observers have seen fail repeatedly, for the balancers that run no checks."""
-    idle_sessions: Mapping[str, int] = MappingProxyType({})
+    idle_sessions: Mapping[str, int] = frozendict()
     """The sum of `BackendEntry.idle_sessions` for each backend that has any."""
     is_partitioned: bool = False
     """Whether all observers of some other datacenter are silent, or have not responded to an agreed failure."""

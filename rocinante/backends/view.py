@@ -8,11 +8,8 @@ and to write their votes again, and until then the first one to return would loo
 cluster returns at 100 s, and the only vote in it says that a backend is dead. The view calls that backend down from
 106 s on, or at once if it was down before."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from rocinante.backends import constants
@@ -44,13 +41,13 @@ class ServiceView(NamedTuple):
     is_loaded: bool = False
     is_current: bool = False
     """False while the cluster is unreachable. The other fields then keep their last values."""
-    states: Mapping[str, BackendState] = MappingProxyType({})
+    states: Mapping[str, BackendState] = frozendict()
     """The backends that are not enabled."""
     intents_digest: int = 0
     verdict: ServiceVerdict = ServiceVerdict()
     disruptions: int = 0
     """Grows whenever the cluster may have lost this balancer's records."""
-    enabled_ms: Mapping[str, int] = MappingProxyType({})
+    enabled_ms: Mapping[str, int] = frozendict()
     """The time at which each backend that has an enable marker was enabled."""
     move_records: tuple[MoveRecord, ...] = ()
     datacenter: str = ""

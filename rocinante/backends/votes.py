@@ -9,8 +9,6 @@ other datacenters cannot outvote this one's observers, and a failure that arrive
 
 The leader counts for its datacenter. A balancer counts by the same rules if its nodes are too old to do that."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping

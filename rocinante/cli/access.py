@@ -3,8 +3,6 @@
 `access` generates tokens with their access file entries and validates that file. `certificate` creates a CA and issues
 certificates for clusters that have no CA of their own."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final

@@ -1,7 +1,5 @@
 """The `rocinante backend` command, which shows the application's backends, and drains, disables and enables them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """The `--wait` of `rocinante backend drain` and `enable`. The nodes decide what is safe; this polls and reports."""
 
-from __future__ import annotations
-
 import math
 import re
 import time

@@ -1,8 +1,6 @@
 """Manages the target directory of `rocinante snapshot backup`: locking, free space checks, verification and
 retention."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import secrets
@@ -55,7 +53,7 @@ class BackupDirectory:
             record = BackupRecord(str(file), saved.cluster, saved.datacenter, saved.digest, saved.taken_ms)
             self._history.backups.append(record)
             write_history(self._history_file, self._history)
-        except (FailedPrecondition, OSError):
+        except FailedPrecondition, OSError:
             file.unlink(missing_ok=True)
             raise
 

@@ -3,8 +3,6 @@
 A node that is partitioned or catching up responds too, but with stale data, and one of release 0.10 would send it. Only
 a linearizable read on the node proves that it has applied every acknowledged write."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each subcommand is a function in `rocinante/tools/bench` (see `tools/bench/optio
 and prints their reports. Exit status: 0 success, 1 a stage received no response or data was lost, 2 usage error, 3
 cluster unreachable."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Callable

@@ -1,8 +1,6 @@
 """The `rocinante time` command, which shows and corrects the cluster time used to expire flows and stick table
 entries."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import asdict
 from typing import Final

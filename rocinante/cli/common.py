@@ -4,8 +4,6 @@ Global options may appear before or after the subcommand (`rocinante -o json sta
 the last occurrence wins. A subcommand accepts them through `cls=ClusterCliCommand` (cluster, config, output, timeout)
 or `cls=OfflineCliCommand` (output only) and reads them with `get_settings(ctx)`."""
 
-from __future__ import annotations
-
 import copy
 import os
 import sys
@@ -15,7 +13,7 @@ from dataclasses import dataclass
 from functools import cache, partial
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 from typer.core import TyperCommand
@@ -55,7 +53,6 @@ _WRITE_COMMANDS: Final = frozenset(
 """Subcommands that modify the cluster state."""
 COMPLETIONS_MAX: Final = 100
 """Maximum number of values offered by shell completion."""
-Change = TypeVar("Change")
 
 
 @dataclass(slots=True)
@@ -427,7 +424,7 @@ def print_result(ctx: typer.Context, document: Any, text: str | Iterable[str] | 
         print_lines(*([text] if isinstance(text, str) else text))
 
 
-def print_watch_events(
+def print_watch_events[Change](
     ctx: typer.Context,
     changes: Iterable[Change],
     to_json: Callable[[Change], Any],
@@ -461,10 +458,7 @@ def cluster_completer(list_names: Callable[[Client, str], Iterable[str]]) -> Cal
     return complete_names_from_cluster
 
 
-Function = TypeVar("Function", bound=Callable[..., Any])
-
-
-def subcommand(
+def subcommand[Function: Callable[..., Any]](
     app: typer.Typer, name: str, *example_lines: str, cls: type[TyperCommand] = ClusterCliCommand, **kwargs: Any
 ) -> Callable[[Function], Function]:
     """Returns a decorator that registers a subcommand with `app`. `example_lines` are shown in its help."""

@@ -1,7 +1,5 @@
 """Limits and defaults of the CLI. Limits shared with other components are in rocinante/limits.py."""
 
-from __future__ import annotations
-
 from typing import Final
 
 # --- `flow top`

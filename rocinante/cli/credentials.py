@@ -4,8 +4,6 @@ A token that was found here grants access to the local cluster, and the command 
 therefore sent only to a node that the local cluster's CA has certified, or to an address in the local YAML. The token
 of a cluster that requires TLS is never sent in plaintext."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection
 from contextlib import suppress

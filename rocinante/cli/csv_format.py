@@ -1,7 +1,5 @@
 """Encodes rows as CSV (RFC 4180), with protection against spreadsheet formula injection. Performs no I/O."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable

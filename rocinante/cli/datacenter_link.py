@@ -1,7 +1,5 @@
 """The `rocinante link` commands, which inspect and control replication links to other datacenters."""
 
-from __future__ import annotations
-
 import time
 from shlex import quote
 from typing import TYPE_CHECKING, Annotated

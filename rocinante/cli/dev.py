@@ -1,7 +1,5 @@
 """The `rocinante dev` command, which runs a local development cluster in one terminal."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

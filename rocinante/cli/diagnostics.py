@@ -1,7 +1,5 @@
 """Produces error messages that explain why a cluster is unreachable."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Mapping, Sequence

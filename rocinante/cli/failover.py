@@ -1,8 +1,6 @@
 """The `rocinante failover` command, which shows what the loss of a balancer or a datacenter would mean, and moves its
 traffic away."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final

@@ -1,7 +1,5 @@
 """Finds the parts of a HAProxy configuration that publish session IDs, lose logins or bypass the site's rules."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 The help shows a command's description, its examples, and then its own options and subcommands. Global options appear
 only in `rocinante --help`. `collect_help_sections` provides the same texts for the man pages."""
 
-from __future__ import annotations
-
 import shutil
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,8 +1,6 @@
 """The `rocinante kv` commands. Keys and values are bytes: arguments are used exactly as the shell passes them, and
 `--raw` and `--file` perform no conversion."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ subcommand, so `rocinante --help` imports none of them.
 `--install-completion` and `--show-completion` accept a shell name. Typer's own options inspect the parent processes
 instead, which fails in a service, container or script with no shell among its ancestors."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """The `rocinante members` and `rocinante leader` commands, which manage cluster membership and leadership."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any, Final
 

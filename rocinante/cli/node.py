@@ -3,8 +3,6 @@
 `node` runs a node until it is stopped. `config check` validates a cluster configuration file and summarizes its
 content."""
 
-from __future__ import annotations
-
 import os
 import platform
 from pathlib import Path

@@ -12,8 +12,6 @@ All commands follow these rules:
 - With `-o csv`, standard output contains only the table, and all other text goes to standard error.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os
@@ -28,7 +26,6 @@ from enum import StrEnum
 from functools import partial
 from itertools import islice
 from operator import attrgetter
-from types import MappingProxyType
 from typing import IO, Any, Final, Literal, NamedTuple, NoReturn
 
 import typer
@@ -265,7 +262,7 @@ def format_screen_table(
     right_aligned: Collection[str],
     optional_columns: Sequence[str] = (),
     last_column_width: int = 0,
-    styles: Mapping[str, str] = MappingProxyType({}),
+    styles: Mapping[str, str] = frozendict(),
 ) -> list[str]:
     """Formats a table as lines that fit the terminal width.
 

@@ -3,8 +3,6 @@
 Typer's own conversion imports Pydantic, which accounts for half the run time of a short command. Typer has no public
 accessor for a parameter's type, so the type is read from the annotations of the command function."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterable

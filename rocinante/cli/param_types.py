@@ -8,8 +8,6 @@
 Each parser accepts text, or a default that is already a number. For invalid input it raises BadParameter with the
 expected format."""
 
-from __future__ import annotations
-
 import math
 import re
 import socket
@@ -119,7 +117,7 @@ def _parse_port(text: str, hint: str = "") -> int:
         return int(text)
     try:
         return socket.getservbyname(text.lower())
-    except (OSError, UnicodeError, ValueError):
+    except OSError, UnicodeError, ValueError:
         raise typer.BadParameter(
             f"{text[:_DIGITS_MAX]!r} is neither a port number (0 to {_PORT_MAX}) nor a service name known "
             f"to this host{hint}"

@@ -1,7 +1,5 @@
 """The `rocinante pod` command, which runs a node as a pod of a Kubernetes StatefulSet."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys
@@ -164,5 +162,5 @@ def _find_existing_data(config: ClusterConfig, node_config: NodeConfig, data_dir
         return data_dir if (data_dir / "identity.json").exists() else None
     try:
         return find_data_directory(config, node_config, config.storage.data_dir)
-    except (DataDirectoryError, StorageError):
+    except DataDirectoryError, StorageError:
         return config.data_directory(node_config)

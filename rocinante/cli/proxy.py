@@ -1,7 +1,5 @@
 """The `rocinante proxy` command, which generates the configuration of a proxy, and checks a site."""
 
-from __future__ import annotations
-
 import re
 from enum import StrEnum
 from pathlib import Path

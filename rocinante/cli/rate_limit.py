@@ -1,7 +1,5 @@
 """The `rocinante limit` commands, which show rate-limited clients and reset their counters."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 The cluster stores counters under a hash of the limit and the key. It knows a limit's name and size only while that
 limit is rejecting requests. Otherwise they come from the agent's rules, if they are available on this host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from difflib import get_close_matches
 from pathlib import Path

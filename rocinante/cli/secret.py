@@ -1,7 +1,5 @@
 """The `rocinante secret` commands, which create the cluster secret and print what callers need from it."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The option that names the services file, and the description of its settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Final
 

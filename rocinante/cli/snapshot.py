@@ -1,7 +1,5 @@
 """The `rocinante snapshot` commands, which save the cluster state to a file and restore a cluster from one."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -4,8 +4,6 @@
 the load of each node, using the same metrics as the web UI. The nodes evaluate cluster health, and the CLI only
 displays the result. JSON output uses the field names of the REST API."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The `rocinante stick` commands, which read and modify replicated HAProxy stick tables."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, groupby, islice

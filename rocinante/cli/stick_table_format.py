@@ -1,7 +1,5 @@
 """Formats stick table entries and watch events as tables, text lines, JSON and CSV."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -1,8 +1,6 @@
 """Parses the keys, table types and values of `rocinante stick`, and selects the table definition to write to. Performs
 no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple

@@ -1,7 +1,5 @@
 """The `rocinante upgrade` command, which ends the rollback window of a held upgrade."""
 
-from __future__ import annotations
-
 import typer
 
 from rocinante.cli.common import ClusterCliGroup, YesOption, confirm_action, get_settings, print_result, subcommand

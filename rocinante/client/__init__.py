@@ -1,8 +1,6 @@
 """The Python client library, over gRPC (`Client`) and over REST (`RestClient`). It discovers the nodes, retries calls
 without applying a write twice, and resumes watches on another node after a failure."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 

@@ -12,8 +12,6 @@ A web server may load the application, fork, and only then let gevent replace th
 gevent --preload`). A lock created before that would block all greenlets of the child, so all objects are reset again
 after gevent's monkey patching."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

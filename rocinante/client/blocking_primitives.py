@@ -3,15 +3,11 @@
 The client waits only through this module. The same code can therefore run in a thread, which blocks, or in a task,
 which yields to the event loop (client/aio/bridge.py). Locks are held only briefly and never during a wait."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
-from typing import Any, Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Protocol
 
 
 class AsyncioTaskBridge(Protocol):
@@ -22,7 +18,7 @@ class AsyncioTaskBridge(Protocol):
         """Suspends the task until `future` is done, and returns False on timeout. `future` must have
         `add_done_callback`, like the futures of gRPC and `concurrent.futures`."""
 
-    def run_blocking(self, function: Callable[[], T]) -> T:
+    def run_blocking[T](self, function: Callable[[], T]) -> T:
         """Runs a blocking function in a worker thread and returns its result."""
 
     def call_soon(self, function: Callable[[], object]) -> None:
@@ -126,7 +122,7 @@ class TaskAwareEvent:
         return self._is_set
 
 
-def wait_for_result(future: Future[T], timeout_s: float | None = None) -> T:
+def wait_for_result[T](future: Future[T], timeout_s: float | None = None) -> T:
     """Waits for a future and returns its result. Raises `concurrent.futures.TimeoutError` on timeout."""
     task = current_task()
     if task is None:
@@ -136,7 +132,7 @@ def wait_for_result(future: Future[T], timeout_s: float | None = None) -> T:
     return future.result()
 
 
-def run_in_background(function: Callable[[], T]) -> Future[T]:
+def run_in_background[T](function: Callable[[], T]) -> Future[T]:
     """Runs a function in a new thread and returns a future for its result. An executor is not used because it rejects
     work after the main thread has exited, when a program may still be writing."""
     future: Future[T] = Future()
@@ -152,7 +148,7 @@ def run_in_background(function: Callable[[], T]) -> Future[T]:
     return future
 
 
-def run_blocking(function: Callable[[], T]) -> T:
+def run_blocking[T](function: Callable[[], T]) -> T:
     """Calls a function that blocks outside of these primitives, such as joining a thread. In an asyncio task, it runs
     in a worker thread."""
     task = current_task()

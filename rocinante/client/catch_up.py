@@ -3,8 +3,6 @@
 A datacenter that returns rejects them until its links have caught up, for a limited time. Both functions raise
 Unavailable if that takes longer than their timeout. They are not part of the public API."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from socket import IPPROTO_TCP
 from typing import Final

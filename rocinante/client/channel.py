@@ -12,8 +12,6 @@ A channel is thread-safe. Only one thread or task may read a call, but any threa
 breaks, every call ends with UNAVAILABLE and without metadata. In a forked child the channel counts as closed, and the
 parent's connection is unaffected."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -14,10 +14,8 @@ not executed) and OutcomeUnknown (the call timed out, and the write may have bee
 
 The sub-clients are imported on first use, so a program that only reads a key does not pay for loading all of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Generic, TypeVar, Unpack
+from typing import TYPE_CHECKING, Unpack
 
 from rocinante.client import atfork
 from rocinante.client.connection import ClosingContext, Connection, Options
@@ -31,10 +29,8 @@ if TYPE_CHECKING:
     from rocinante.client.stick_tables import StickTableClient
     from rocinante.formats.datacenter_links import KeyConflicts, LinkAction, LinkActionResult, LinkView
 
-T = TypeVar("T")
 
-
-class _LazySubclient(Generic[T]):
+class _LazySubclient[T]:
     """A descriptor that creates a sub-client on first access. A fork waits for the creation to finish, because a lock
     that another thread holds for an import (or for `cached_property`) would stay locked in the child."""
 

@@ -2,11 +2,9 @@
 (`client.admin`), and replication links to other datacenters (`client.links`, `client.link_conflicts`,
 `client.control_link`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from hashlib import blake2b
-from typing import Final, TypeVar
+from typing import Final
 
 from rocinante.client.connection import Connection
 from rocinante.client.constants import CLIENT_SAVE_TIMEOUT_S
@@ -33,8 +31,6 @@ from rocinante.formats.dataclass_convert import message_to_dataclass
 from rocinante.formats.health import ClusterEvent, Incident
 from rocinante.pb.v1 import admin_pb2, cluster_pb2, link_pb2, monitoring_pb2
 
-Q = TypeVar("Q")
-R = TypeVar("R")
 _PER_NODE_TIMEOUT_S: Final = 1.0
 """Timeout per node when the same request is sent to every node."""
 
@@ -158,7 +154,7 @@ class ClusterClient:
         request.held.CopyFrom(held)
         return max(response.address_conflict for response in self._call_all_nodes(REPORT_AGENT, request, timeout_s))
 
-    def _call_all_nodes(self, method: ClientMethod[Q, R], request: Q, timeout_s: float | None) -> list[R]:
+    def _call_all_nodes[Q, R](self, method: ClientMethod[Q, R], request: Q, timeout_s: float | None) -> list[R]:
         """Sends a request to every node and returns the successful responses. If there are none, raises one of the
         errors."""
         deadline = self._connection.caller.deadline(timeout_s)

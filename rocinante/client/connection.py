@@ -1,8 +1,6 @@
 """The state that all sub-clients of a client share: endpoints, session and transport, with one method for each retry
 policy."""
 
-from __future__ import annotations
-
 import logging
 import random
 import time
@@ -13,7 +11,7 @@ from functools import partial
 from math import inf
 from pathlib import Path
 from secrets import token_hex
-from typing import TYPE_CHECKING, Protocol, Self, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Protocol, Self, TypedDict
 from weakref import WeakSet
 
 from rocinante.client import atfork, constants
@@ -43,8 +41,6 @@ if TYPE_CHECKING:
     from rocinante.client.types import Member
 
 logger = logging.getLogger(__name__)
-Q = TypeVar("Q")
-R = TypeVar("R")
 
 
 class Options(TypedDict, total=False):
@@ -185,19 +181,21 @@ class Connection:
         endpoint."""
         return self.router.seeds[0] if endpoint is None else parse_endpoint(endpoint)
 
-    def read(self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None, *, is_once: bool = False) -> R:
+    def read[Q, R](
+        self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None, *, is_once: bool = False
+    ) -> R:
         """Makes an idempotent call, retrying it on failure. With `is_once`, each node is tried at most once."""
         return self._run_with_retries(
             method, request, RetryingCall(self.caller, self.caller.deadline(timeout_s), is_once=is_once)
         )
 
-    def write(self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None) -> R:
+    def write[Q, R](self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None) -> R:
         """Makes a call that must be applied only once. Retries are deduplicated by a request ID in the client's
         session."""
         call = RetryingCall(self.caller, self.caller.deadline(timeout_s), sessions=self._sessions)
         return self._run_with_retries(method, request, call)
 
-    def call_non_idempotent(self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None) -> R:
+    def call_non_idempotent[Q, R](self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None) -> R:
         """Makes a non-idempotent call without a session. If the outcome of an attempt is unknown, raises OutcomeUnknown
         instead of retrying."""
         deadline = self.caller.deadline(timeout_s)
@@ -205,16 +203,16 @@ class Connection:
             method, request, RetryingCall(self.caller, deadline, is_idempotent=False, timeout_factor=inf)
         )
 
-    def query_node(self, method: ClientMethod[Q, R], request: Q, endpoint: str, timeout_s: Timeout = None) -> R:
+    def query_node[Q, R](self, method: ClientMethod[Q, R], request: Q, endpoint: str, timeout_s: Timeout = None) -> R:
         """Sends a read-only request to one node, without retries. Raises Unavailable if the node does not respond."""
         return self._call_node(method, request, endpoint, timeout_s, is_idempotent=True)
 
-    def command_node(self, method: ClientMethod[Q, R], request: Q, endpoint: str, timeout_s: Timeout = None) -> R:
+    def command_node[Q, R](self, method: ClientMethod[Q, R], request: Q, endpoint: str, timeout_s: Timeout = None) -> R:
         """Sends a request with side effects to one node, without retries. Raises OutcomeUnknown if the response is
         lost."""
         return self._call_node(method, request, endpoint, timeout_s, is_idempotent=False)
 
-    def _call_node(
+    def _call_node[Q, R](
         self, method: ClientMethod[Q, R], request: Q, endpoint: str, timeout_s: Timeout, *, is_idempotent: bool
     ) -> R:
         deadline = self.caller.deadline(timeout_s)
@@ -223,7 +221,7 @@ class Connection:
         )
         return self._run_with_retries(method, request, call, discover=False)
 
-    def _run_with_retries(
+    def _run_with_retries[Q, R](
         self, method: ClientMethod[Q, R], request: Q, call: RetryingCall, *, discover: bool = True
     ) -> R:
         if discover:

@@ -1,8 +1,6 @@
 """Limits and defaults of the client, with their units. Limits shared by several components are in
 rocinante/limits.py."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.backends.votes import REPORT_INTERVAL_MS

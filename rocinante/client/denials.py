@@ -1,7 +1,5 @@
 """Describes the errors that only other credentials can end, so that an agent reports them instead of an outage."""
 
-from __future__ import annotations
-
 from rocinante.errors import PermissionDenied, Unauthenticated
 
 

@@ -5,8 +5,6 @@ The selector is thread-safe. It handles endpoints as strings and knows nothing a
 `HOST:PORT`, with an IPv6 address in brackets, or a base URL for REST. The seeds (the endpoints that the user
 configured) are never dropped, because they may be the only ones that the client can reach."""
 
-from __future__ import annotations
-
 import os
 import random
 import threading

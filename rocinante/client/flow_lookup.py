@@ -2,11 +2,9 @@
 
 The encoding of the packed response is described in docs/internals/flow-format.md."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,7 +26,6 @@ from rocinante.flows.key import KEY_V6_BYTES, alternate_key
 from rocinante.limits import GRPC_MESSAGE_BYTES_MAX
 from rocinante.pb.v1 import flow_pb2
 
-T = TypeVar("T")
 _VARIABLE_WIDTH_FLAG: Final = 0x80
 
 
@@ -141,7 +138,7 @@ class FlowLookupResult:
         return np.frombuffer(self.packed.found, np.uint8)
 
     @staticmethod
-    def _decode_or_raise(decode: Callable[[], T]) -> T:
+    def _decode_or_raise[T](decode: Callable[[], T]) -> T:
         """Calls `decode` and returns its result. Raises Internal if the flows in the response cannot be decoded."""
         try:
             return decode()

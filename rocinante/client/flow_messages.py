@@ -1,7 +1,5 @@
 """Conversions between the flow objects of `rocinante.flows` and the protobuf messages of `rocinante.v1`."""
 
-from __future__ import annotations
-
 import logging
 import operator
 import struct
@@ -276,7 +274,7 @@ def pack_flow_key(flow: Flow, field: str = "flow") -> bytes:
     if type(flow) is FlowTuple:
         try:
             return flow.key()
-        except (FlowError, AttributeError, TypeError, struct.error):
+        except FlowError, AttributeError, TypeError, struct.error:
             pass  # the error is described below
     if isinstance(flow, FlowEntry):
         flow = flow.record
@@ -294,7 +292,7 @@ def pack_flow_key(flow: Flow, field: str = "flow") -> bytes:
             original = original.plain()
             original.check()
             return original.key()
-        except (FlowError, AttributeError, TypeError, struct.error):
+        except FlowError, AttributeError, TypeError, struct.error:
             check_tuple_types(original)  # gives a clearer error for a wrong type
             raise
     except FlowError as error:

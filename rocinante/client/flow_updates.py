@@ -1,7 +1,5 @@
 """Requests and results of conditional and partial flow writes."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence

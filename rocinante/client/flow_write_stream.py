@@ -7,12 +7,10 @@
 Every attempt carries the request ID from the client's session, so a write is applied once, whichever way its attempts
 travel. Writes that are started together are retried separately, and must therefore concern different flows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from struct import Struct
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
@@ -32,7 +30,6 @@ from rocinante.net.connection import CallEnded
 from rocinante.net.metadata import reason_metadata
 from rocinante.pb.v1.flow_pb2 import WriteFlowsRequest, WriteFlowsResponse
 
-R = TypeVar("R")
 _REQUEST_ID: Final = Struct("<BQBQBQ")
 """The first three fields of a `WriteFlowsRequest`, each with its tag."""
 _SESSION_TAG: Final = 0x09
@@ -44,7 +41,7 @@ _REFUSALS: Final = (GrpcStatus.UNIMPLEMENTED, GrpcStatus.RESOURCE_EXHAUSTED)
 """The statuses of a stream after which its node gets unary calls for a while."""
 
 
-class FlowWrite(Generic[R]):
+class FlowWrite[R]:
     """A serialized request of `FLOW_UPDATE` or `FLOW_DELETE`, and its attempt in flight. One thread uses it at a time.
 
     `before_attempt` can abandon the write in `finish` by raising an exception."""
@@ -120,7 +117,7 @@ class FlowWriteStream:
                     write.call = calls[number]
         return calls is not None
 
-    def try_now(self, write: FlowWrite[R], wait_s: float) -> R | None:
+    def try_now[R](self, write: FlowWrite[R], wait_s: float) -> R | None:
         """Starts a write as `start` does, and blocks this thread for up to `wait_s`. Returns the response, or None if
         the write must still be finished or abandoned."""
         if (pipeline := self._find_open_pipeline()) is None or (ticket := self._sessions.try_begin_write()) is None:
@@ -143,7 +140,7 @@ class FlowWriteStream:
         pipeline = self._transport.pipelines.get(self._router.pick_endpoint() or "")
         return pipeline if pipeline and pipeline.is_accepted and not self._router.is_discovery_due() else None
 
-    def _complete_first_attempt(self, write: FlowWrite[R], item: bytes | CallEnded) -> R | None:
+    def _complete_first_attempt[R](self, write: FlowWrite[R], item: bytes | CallEnded) -> R | None:
         assert write.ticket is not None
         try:
             write.result = response = self._decode(write, item, write.ticket.seq)
@@ -154,7 +151,7 @@ class FlowWriteStream:
         self._end_ticket(write)
         return response
 
-    def finish(self, write: FlowWrite[R]) -> R:
+    def finish[R](self, write: FlowWrite[R]) -> R:
         """Returns the response to a write, whether or not it was started. Raises RocinanteError like
         `Connection.write`, except that a full flow table is final."""
         deadline = self._caller.deadline(write.timeout_s)
@@ -189,7 +186,7 @@ class FlowWriteStream:
             self._sessions.end(write.ticket)
             write.ticket = None
 
-    def _attempt(self, write: FlowWrite[R], attempt: AttemptParams) -> R:
+    def _attempt[R](self, write: FlowWrite[R], attempt: AttemptParams) -> R:
         if write.before_attempt is not None:
             write.before_attempt()
         if self._caller.clock() >= self._unary_until_s.get(attempt.endpoint, 0.0):
@@ -199,7 +196,7 @@ class FlowWriteStream:
                 write.before_attempt()
         return self._transport.call(write.method, write.method.request.FromString(write.request), attempt)
 
-    def _attempt_on_stream(self, write: FlowWrite[R], attempt: AttemptParams) -> R | None:
+    def _attempt_on_stream[R](self, write: FlowWrite[R], attempt: AttemptParams) -> R | None:
         """Returns None if the request was not executed because the stream is full or the node refuses it."""
         assert attempt.ref is not None
         write.pipeline = pipeline = self._transport.open_pipeline(FLOW_WRITE, attempt)
@@ -215,7 +212,7 @@ class FlowWriteStream:
                 return None
         return self._decode(write, item, attempt.ref.seq)
 
-    def _decode(self, write: FlowWrite[R], item: bytes | CallEnded, seq: int) -> R:
+    def _decode[R](self, write: FlowWrite[R], item: bytes | CallEnded, seq: int) -> R:
         """Returns the response to an attempt, and follows the leader that it names. Raises `AttemptFailed`."""
         if isinstance(item, CallEnded):
             raise self._classify_end(item, write.pipeline)

@@ -1,8 +1,6 @@
 """The flow table API (`client.flows`). Records are written in batches. Each batch becomes one log entry, and is sent
 and stored without being re-encoded."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future

@@ -1,8 +1,6 @@
 """Argument and result types of the key-value API (`client.kv`). They are separate from types.py to keep the first
 import fast."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -62,7 +60,7 @@ def ttl_to_exact_seconds(ttl: Ttl) -> float:
     try:
         if seconds is not None and 0 < seconds < math.inf:
             return seconds
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         pass
     raise InvalidArgument("ttl", f"is {ttl!r}, must be a positive number of seconds or a duration such as {EXAMPLES}")
 

@@ -2,8 +2,6 @@
 
 Keys and values are bytes. Text arguments are encoded as UTF-8, and results are always bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any

@@ -8,8 +8,6 @@ order.
 While no key changes, the node periodically reports its current revision (`progress_notify`), so that the watch does not
 try to resume from a revision that has since been compacted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Protocol
 

@@ -9,8 +9,6 @@ slow. The random interval between checks keeps the clients of a node from moving
 
 The same check precedes a move that only spreads the load (`placement.py`)."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -15,8 +15,6 @@ A request sent just before the loss may still arrive afterward. The fencing toke
 increases with each holder, so a resource can reject a lower token. To protect a write to the cluster itself, add the
 condition `create_revision(lock.key) == lock.fence` to its transaction."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

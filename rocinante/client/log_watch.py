@@ -10,13 +10,11 @@ node detects from the watch's `history`.
 A watch normally stays on its node until that node fails. A watch with `uncommitted` follows the leader instead, because
 writers send to the leader, and only the node that receives a write forwards it before the commit."""
 
-from __future__ import annotations
-
 import time
 from abc import abstractmethod
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from rocinante.client.connection import Connection
 from rocinante.client.flow_messages import FLOW_GET, FLOW_WATCH, entry_from_pb
@@ -33,8 +31,6 @@ from rocinante.pb.v1 import flow_pb2
 if TYPE_CHECKING:
     from rocinante.pb.v1 import stick_pb2
 
-C = TypeVar("C")
-R = TypeVar("R", bound="flow_pb2.WatchFlowsResponse | stick_pb2.WatchSticksResponse")
 # Flow and stick table responses number their states alike. Looking one up through a response is slow.
 _EVENTS: Final = flow_pb2.WatchFlowsResponse.EVENTS
 _SNAPSHOT_DONE: Final = flow_pb2.WatchFlowsResponse.SNAPSHOT_DONE
@@ -46,7 +42,7 @@ LEADER_MOVE_INTERVAL_S: Final = 5.0
 """Minimum interval between two moves of a watch to a new leader."""
 
 
-class LogWatch(ResumableWatch[C, R]):
+class LogWatch[C, R: flow_pb2.WatchFlowsResponse | stick_pb2.WatchSticksResponse](ResumableWatch[C, R]):
     """Base class for watches that deliver table changes in the order of the Raft log.
 
     Iteration raises OutOfRange if `snapshot` is off and no node retains the next entries, because the reader was too
@@ -78,7 +74,7 @@ class LogWatch(ResumableWatch[C, R]):
             )
         try:
             self._history = bytes.fromhex(history)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise InvalidArgument("history", f"is {history!r}, must be the `history` of an earlier watch") from None
         if history and not from_index:
             raise InvalidArgument("history", "requires from_index")
@@ -181,7 +177,7 @@ class LogWatch(ResumableWatch[C, R]):
         """Yields the changes in a response that have not been delivered yet."""
 
 
-class MonitoredWatch(Generic[C]):
+class MonitoredWatch[C]:
     """An agent's watch, which leaves lagging nodes and reports when it is stale."""
 
     def __init__(self, watch: LogWatch[C, Any]) -> None:

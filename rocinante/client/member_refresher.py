@@ -4,8 +4,6 @@ A client normally refreshes the list before a request. One that only reads a str
 none, and would know no other node when its own is removed. The thread `client-members` therefore refreshes the list for
 as long as any part of the client requests that."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -4,20 +4,15 @@ defined next to their result types.
 Generated stubs are not used. The messages of `rocinante.pb` have their own descriptor pool, whereas grpcio's stubs look
 messages up in the default pool, where another etcd client may already have registered its own."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from rocinante.pb.v1 import cluster_pb2 as pb
 from rocinante.pb.v1 import monitoring_pb2
 
-Q = TypeVar("Q")
-R = TypeVar("R")
-
 
 @dataclass(frozen=True, slots=True)
-class ClientMethod(Generic[Q, R]):
+class ClientMethod[Q, R]:
     """Describes a gRPC method by its path and its request and response types."""
 
     path: str

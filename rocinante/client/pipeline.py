@@ -8,8 +8,6 @@
 Each request is represented by a `ClientCall`, so any number of threads and tasks can wait for responses as they do on a
 `ClientChannel`."""
 
-from __future__ import annotations
-
 import select
 import ssl
 import time

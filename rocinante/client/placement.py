@@ -8,8 +8,6 @@ each stream at its own random time.
 A node may pass the probe that precedes a move and still fail under the streams' load, or refuse them. A stream that
 cannot stay on the node to which it moved therefore avoids that node for a time that doubles with each attempt."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter

@@ -8,8 +8,6 @@ rate. Urgent counts (see `LimitCounts`) are published immediately, and the other
 `RateLimitCountWatcher` watches the counts of all processes, like a mirror. If one of this process's own entries differs
 from the expected value, it is published again, regardless of the outcome of the earlier write."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

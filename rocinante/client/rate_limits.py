@@ -15,8 +15,6 @@ cluster time.
 
 The API is thread-safe. A forked child keeps its own counts."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 import threading

@@ -12,8 +12,6 @@ wait fails early: each node is tried once, and the last response decides.
 
 If a member and a datacenter have the same name, the name refers to the member."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from math import inf

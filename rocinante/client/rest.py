@@ -7,8 +7,6 @@ as `Client`.
 Sessions, retries and errors work as in `Client` (client/client.py). Transactions, watches and backups are available
 only over gRPC. `GET /v1/events` is intended for browsers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Unpack
 

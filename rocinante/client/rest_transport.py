@@ -7,8 +7,6 @@ The transport is thread-safe. An attempt returns the response's JSON (or bytes) 
 reports an error as `{"error": {"code", "message"}}`, with the codes of rocinante/errors.py. An error response in any
 other format did not come from a node, so the outcome of the request is unknown."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re
@@ -18,7 +16,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import quote
 
 from google.protobuf.json_format import MessageToDict, ParseDict
@@ -59,8 +57,6 @@ except ModuleNotFoundError as missing:
     )
     raise ModuleNotFoundError(text, name=missing.name) from None
 
-Q = TypeVar("Q")
-R = TypeVar("R")
 
 LEADER_HEADER: Final = "Rocinante-Leader"
 JSON: Final = "application/json"
@@ -341,7 +337,7 @@ def classify_error_response(status: int, body: bytes, reason: str = "") -> Attem
     try:
         error = json.loads(body)["error"]
         code, message = Code(error["code"]), str(error["message"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         text = f"received HTTP {status} from a server that is not a Rocinante node: check the REST address"
         if status < 500:
             return AttemptFailed(FailedPrecondition(text), RetryAction.STOP)
@@ -442,7 +438,7 @@ class RestTransport:
         if retired_pool is not None:
             retired_pool.close()
 
-    def call(self, method: ClientMethod[Q, R], request: Q, attempt: AttemptParams) -> R:
+    def call[Q, R](self, method: ClientMethod[Q, R], request: Q, attempt: AttemptParams) -> R:
         """Makes one attempt of a gRPC method, or of a plain `HTTP` request, over REST. Raises `AttemptFailed`."""
         try:
             http_request, parse_response = translate_request(request)
@@ -451,7 +447,7 @@ class RestTransport:
         body = self._send_request(http_request, attempt)
         try:
             response: R = parse_response(json.loads(body))
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             text = f"invalid response to {method.name} ({http_request.path}): check the REST address"
             raise AttemptFailed(
                 Unavailable(text), RetryAction.TRY_OTHER_NODE, outcome_unknown=True, node_down=True

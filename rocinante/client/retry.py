@@ -21,13 +21,11 @@ Reads have no session and are simply retried. A write keeps its request ID acros
 the cluster rejected it for lack of capacity and no attempt is in doubt, it gets a new ID, because the cluster may have
 stored the rejection under the old one."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection
 from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from rocinante.backoff import Backoff
 from rocinante.client.blocking_primitives import TaskAwareEvent
@@ -81,7 +79,6 @@ Timeout = float | Deadline | None
 """The timeout of a call: seconds, the deadline of an enclosing operation, or None for the client's default."""
 
 
-T = TypeVar("T")
 CLIENT_CLOSED_MESSAGE: Final = "this client is closed"
 ATTEMPT_TIMEOUT_S_MIN: Final = 0.1
 """Minimum remaining time for another attempt. With less, the response would arrive too late and turn a definite
@@ -234,7 +231,7 @@ class RetryingCall:
     """The last `Reason` with which a node was unavailable."""
     _backoff: Backoff | None = field(default=None, init=False)
 
-    def run(self, send: Callable[[AttemptParams], T], *, after: tuple[str, AttemptFailed] | None = None) -> T:
+    def run[T](self, send: Callable[[AttemptParams], T], *, after: tuple[str, AttemptFailed] | None = None) -> T:
         """Calls `send` until an attempt succeeds, an error is final or the deadline expires. Raises a RocinanteError
         according to the table in the module docstring.
 

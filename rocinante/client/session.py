@@ -10,8 +10,6 @@ Calls run concurrently and finish in any order. A call that its caller has aband
 
 The module is thread-safe and independent of the transport, so gRPC and REST share it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple

@@ -1,22 +1,18 @@
 """Runs one kind of background work for all services of a client on one thread."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os
 import threading
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
 from weakref import WeakKeyDictionary
 
 from rocinante.client import constants
 
 logger = logging.getLogger(__name__)
-M = TypeVar("M")
 
 
-class SharedLoop(Generic[M]):
+class SharedLoop[M]:
     """Calls `run_round` with all members, and again after the seconds that it returns or when it is woken. The thread
     exists while there are members. Thread-safe."""
 
@@ -64,7 +60,7 @@ class SharedLoop(Generic[M]):
             return list(self._members)
 
 
-class SharedLoops(Generic[M]):
+class SharedLoops[M]:
     """One loop for each owner. That is usually a connection's `caller`, which a fork replaces."""
 
     def __init__(self, run_round: Callable[[Sequence[M]], float], *, thread_name: str) -> None:

@@ -11,8 +11,6 @@ terminates the process with SIGTERM. A second SIGTERM terminates it immediately.
 If the application installs a handler later and calls this one from it, nothing happens: the application decides when to
 exit, and the hooks run then."""
 
-from __future__ import annotations
-
 import atexit
 import multiprocessing.process
 import os

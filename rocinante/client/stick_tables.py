@@ -1,8 +1,6 @@
 """The API for HAProxy stick tables stored in the cluster (`client.sticks`). The types for tables, keys and data are in
 `rocinante.stick_tables`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple

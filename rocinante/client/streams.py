@@ -8,8 +8,6 @@ has started keeps waiting, either for `timeout_s` or indefinitely, in which case
 can be read again and resumes where it stopped. `open_call` must request the messages after the last one read, and is
 responsible for avoiding gaps and duplicates."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading
@@ -17,7 +15,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator
 from contextlib import nullcontext
-from typing import Final, Generic, Self, TypeVar
+from typing import Final, Self
 
 from google.protobuf.message import Message
 
@@ -39,8 +37,6 @@ from rocinante.client.transport import ClientResponseStream
 from rocinante.errors import Closed, FailedPrecondition, RocinanteError, Unavailable
 
 logger = logging.getLogger(__name__)
-R = TypeVar("R")
-C = TypeVar("C")
 
 RESUMABLE_METADATA: Final = (("rocinante-moves", "true"),)
 """Stream metadata that asks a node to end the stream after it has had no leader for a while, so that the stream resumes
@@ -49,7 +45,7 @@ _HEALTHY_AFTER_S: Final = 1.0
 """Once a stream has lasted this long, its next failure starts with a fresh backoff and deadline."""
 
 
-class ResumableStream(Generic[R]):
+class ResumableStream[R]:
     """A streaming call that is reopened on another node after a failure. `open_call(endpoint)` starts the call on a
     node."""
 
@@ -328,7 +324,7 @@ class ReplayCursor:
         return duplicates
 
 
-class ResumableWatch(ABC, Generic[C, R]):
+class ResumableWatch[C, R](ABC):
     """Base class for iterators over changes that survive node failures.
 
     Only one thread may iterate, but any thread may call `close`. The stream starts on the first iteration and ends when

@@ -9,8 +9,6 @@ request was definitely not executed (rocinante/errors.py). The same is true of a
 no leader to report. In all other cases the connection broke, and the outcome is unknown. If no connection had been
 established, the request was not sent."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import ssl
@@ -19,7 +17,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.message import DecodeError, Message
 
@@ -55,9 +53,6 @@ if TYPE_CHECKING:
     from rocinante.client.pipeline import PipelineChannel
     from rocinante.net.tls import TlsFiles
 
-C = TypeVar("C", bound=ClientChannel)
-Q = TypeVar("Q")
-R = TypeVar("R")
 Metadata = tuple[tuple[str, str | bytes], ...]
 
 LEADER_METADATA: Final = "rocinante-leader"
@@ -151,7 +146,7 @@ def get_tls_context(files: TlsFiles) -> ssl.SSLContext:
     return context
 
 
-class ClientResponseStream(Iterator[R], Generic[R]):
+class ClientResponseStream[R](Iterator[R]):
     """An iterator over the responses of a streaming call. One thread or task reads it, and any thread may cancel it.
     Iteration raises `AttemptFailed` if the call fails."""
 
@@ -236,13 +231,13 @@ class GrpcClientTransport:
         """The latest write stream to each node, which may have ended."""
         self._is_closed = False
 
-    def call(self, method: ClientMethod[Q, R], request: Q, attempt: AttemptParams) -> R:
+    def call[Q, R](self, method: ClientMethod[Q, R], request: Q, attempt: AttemptParams) -> R:
         """Makes one attempt of a unary call and returns the response. Raises `AttemptFailed`."""
         metadata = self._metadata if attempt.ref is None else (*attempt.ref.metadata(), *self._metadata)
         call = self._start_call(attempt, method.path, _encode_request(request), metadata, timeout_s=attempt.timeout_s)
         return self._receive_response(method, call)
 
-    def call_on_stream_connection(self, method: ClientMethod[Q, R], request: Q, timeout_s: float) -> R | None:
+    def call_on_stream_connection[Q, R](self, method: ClientMethod[Q, R], request: Q, timeout_s: float) -> R | None:
         """Makes one attempt of a unary call on the dedicated connection of any stream, which spares an idle client and
         its node a new connection. Returns None if there is no such connection. Raises `AttemptFailed`."""
         with self._lock:
@@ -252,7 +247,7 @@ class GrpcClientTransport:
                 return self._receive_response(method, call)
         return None
 
-    def _receive_response(self, method: ClientMethod[Any, R], call: ClientCall) -> R:
+    def _receive_response[R](self, method: ClientMethod[Any, R], call: ClientCall) -> R:
         response: bytes | None = None
         try:
             while isinstance(item := call.receive(), bytes):
@@ -264,7 +259,7 @@ class GrpcClientTransport:
             raise invalid_response_error("the node ended the call without a response")
         return _decode_response(method, response)
 
-    def open_stream(
+    def open_stream[Q, R](
         self,
         method: ClientMethod[Q, R],
         request: Q,
@@ -402,7 +397,7 @@ class GrpcClientTransport:
         finally:
             connect_lock.release()
 
-    def _connect(self, channel_type: type[C], endpoint: str, deadline_s: float) -> C:
+    def _connect[C: ClientChannel](self, channel_type: type[C], endpoint: str, deadline_s: float) -> C:
         if self._is_closed:
             raise AttemptFailed(Unavailable(CLIENT_CLOSED_MESSAGE), RetryAction.STOP)
         try:
@@ -458,7 +453,7 @@ def _encode_request(request: Any) -> bytes:
     return encoded
 
 
-def _decode_response(method: ClientMethod[Any, R], data: bytes) -> R:
+def _decode_response[R](method: ClientMethod[Any, R], data: bytes) -> R:
     try:
         # All protobuf messages have this method.
         message: R = method.response.FromString(data)  # type: ignore[attr-defined]

@@ -4,8 +4,6 @@ transaction is atomic and creates at most one revision.
     client.kv.txn().when(value("plan") == "a").then(put("plan", "b")).otherwise(get("plan")).commit()
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,8 +1,6 @@
 """The immutable argument and result types of the client. IDs are unsigned 64-bit integers, and revisions and indexes
 are integers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Size limits for a configuration file. The ranges and defaults of individual options are in `model.py`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.limits import KIB

@@ -6,8 +6,6 @@ All hosts share one YAML file. A missing file is therefore not an error on a hos
 that the current user may not read. An unresolvable host name is also only a warning: nodes wait for it, and its DNS
 record may appear when the node starts."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import subprocess

@@ -7,8 +7,6 @@ The work for an untrusted file is bounded: only values that belong to an option 
 depth are limited, and YAML tags never construct objects. Strings are taken literally, so `mode: off` is the string
 "off", not YAML 1.1's false."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import re

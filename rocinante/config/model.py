@@ -4,8 +4,6 @@ Each option is a field declared as `option(YAML_KEY, DEFAULT, MINIMUM, MAXIMUM, 
 declarations, and a test compares them with `packaging/rocinante.example.yaml`. An instance returned by `load_config` is
 valid and needs no further checks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path

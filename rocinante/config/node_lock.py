@@ -10,8 +10,6 @@ A node listens on its own address, or on those in `listen`. If its address is a 
 local address. This may only happen once the network or the resolver is ready, so the caller may retry
 (`NodeLockError.is_transient`)."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket
@@ -261,7 +259,7 @@ def _describe_port_owner(address: str, port: int) -> str:
 def _list_host_sockets(kind: str) -> list[psutil._ntuples.sconn]:
     try:
         return psutil.net_connections(kind)
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return []
 
 

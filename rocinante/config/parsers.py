@@ -2,8 +2,6 @@
 
 `option` declares a dataclass field as an option of the cluster YAML."""
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import ipaddress
@@ -12,7 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import yaml
 
@@ -21,7 +19,6 @@ from rocinante.config import constants
 from rocinante.errors import ConfigError
 from rocinante.identity import NAME_FORMAT, is_ip, is_valid_name, normalize_address
 
-T = TypeVar("T")
 _HOST_PATTERN: Final = re.compile(r"(?=.{1,253}$)[A-Za-z0-9_](?:[A-Za-z0-9._-]*[A-Za-z0-9])?")
 _INTEGER_PATTERN: Final = re.compile(r"[-+]?[0-9](?:_?[0-9]){0,17}")
 _QUOTED_CHARACTERS_MAX: Final = 60
@@ -314,7 +311,7 @@ class ConfigSection:
         self.report_error(key, f"expected one of {', '.join(names)}, got {self._describe_value(key)}{hint}")
         return None
 
-    def get_values(
+    def get_values[T](
         self,
         key: str,
         expected: str,

@@ -1,7 +1,5 @@
 """Validates constraints across several options, such as unique node names and consistent timers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

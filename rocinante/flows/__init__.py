@@ -3,8 +3,6 @@
 Performs no I/O and uses no clocks or threads. From the rest of Rocinante it imports only the base classes of its errors
 and enums."""
 
-from __future__ import annotations
-
 from rocinante.flows.batch import (
     PAIRS,
     BatchInfo,

@@ -11,8 +11,6 @@ Kinds 1 and 2 have fixed-width records, so numpy can read such a batch as an arr
 to a table (`tables/rows.py`) without running Python code per record. If a key occurs more than once, the last record
 wins. All batches are assembled by `build_batch` and `frame_key_value`."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

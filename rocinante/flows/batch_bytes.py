@@ -4,8 +4,6 @@ Compiled with Cython.
 Every access is bounds-checked. `_load`, `_store`, `_gather` and `_scatter` check their whole range once, so that the
 compiler can move whole words."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from typing import Any

@@ -4,8 +4,6 @@ A column is anything that numpy accepts (an array, `array.array`, memoryview, li
 applies to every row. The parsers validate every row and raise FlowError with the column name and the index of the first
 invalid row."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import repeat
 from socket import AF_INET, inet_pton
@@ -237,7 +235,7 @@ def _parse_address_list(column: str, data: Sequence[Any]) -> AddressColumn:
     """Parses a sequence of address strings and packed addresses. Each distinct string is parsed only once."""
     try:
         return _column_from_ipv4_ints(np.frombuffer(b"".join(map(inet_pton, repeat(AF_INET), data)), ">u4"))
-    except (TypeError, ValueError, OSError):
+    except TypeError, ValueError, OSError:
         pass  # not all are IPv4 strings, so use the general path
     packed: list[bytes] = []
     ports: list[int] = []

@@ -13,8 +13,6 @@ Packing is used only for transport. `unpacked` restores the fixed-kind batch, wh
 digests and the nodes' snapshots use only the fixed kinds. A caller that
 needs keys and values separately can use `ColumnarBatch` and avoid restoring the batch."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 import numpy as np

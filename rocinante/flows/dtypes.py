@@ -2,8 +2,6 @@
 
 An IPv6 address is represented as two 64-bit fields, its upper and lower half."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import numpy as np

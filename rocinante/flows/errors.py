@@ -1,7 +1,5 @@
 """The exception for invalid flow data, and a range check that raises it."""
 
-from __future__ import annotations
-
 from rocinante.errors import InvalidArgument
 
 

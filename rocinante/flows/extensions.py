@@ -12,8 +12,6 @@ retained for a while so that no gateway keeps or reinstalls the connection. A co
 and its gateway replaces the record. Agents that do not know this extension must not install the flow either, so a TCP
 record gets the state CLOSE, and a record of any other protocol loses its reply tuple."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Mapping
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """Field masks for partial flow updates. The selected fields are merged into the stored value with a bit mask."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import IntFlag
 from functools import lru_cache

@@ -16,15 +16,13 @@ Commands in the log contain encoded filters, which all nodes must decode identic
 The encoding is big-endian, with the values of each condition in ascending order. It omits the origin, which is a
 separate field of the command."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import struct
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
-from typing import Final, TypeVar
+from typing import Final
 
 from rocinante.flows.errors import FlowError
 from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, format_address, parse_endpoint, parse_protocol
@@ -34,8 +32,6 @@ from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, ST
 
 CONDITION_VALUES_MAX: Final = 256
 """Maximum number of values in one filter condition. It is limited because every record is compared with each value."""
-_C = TypeVar("_C")
-_T = TypeVar("_T")
 _FLAGS: Final = struct.Struct(">H")
 _MAPPED_PREFIX_BITS: Final = 96
 _MAPPED_PREFIX: Final = 0xFFFF << 32
@@ -244,7 +240,7 @@ class FlowFilter:
         )
 
 
-def _parse_condition_values(field: str, values: Sequence[_C], parse: Callable[[_C, str], _T]) -> list[_T]:
+def _parse_condition_values[C, T](field: str, values: Sequence[C], parse: Callable[[C, str], T]) -> list[T]:
     return [parse(value, f"{field}[{index}]") for index, value in enumerate(values)]
 
 

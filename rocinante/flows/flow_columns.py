@@ -8,8 +8,6 @@ No Python code runs per record. The encoder sorts the two endpoints of each key 
 Variable-kind batches are not supported and require `encode_batch` and `decode_batch`. That kind is needed for flows
 with a backend name or application data, and for IPv4 flows whose backend or reply tuple has an IPv6 address."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from copy import copy
 from dataclasses import dataclass, fields

@@ -5,8 +5,6 @@ IPv4 flows may be stored or sent in either form. `key.alternate_key` converts a 
 A mapped address is ten zero bytes, two 0xFF bytes and the IPv4 address. Mapped endpoints sort in the same order as
 their IPv4 equivalents, so only the addresses change."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

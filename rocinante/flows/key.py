@@ -17,14 +17,12 @@ space for a name, so a group's zone is a hash of its name. The mapping needs no 
 datacenter and after any data loss. Two names collide with a probability of 1 in 15,000. An agent whose zone is used by
 another group refuses to start (cli/agent/conntrack_run.py), and one of the two groups must be renamed."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import struct
 from hashlib import blake2s
 from socket import AF_INET, AF_INET6, inet_ntop, inet_pton
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from rocinante.flows.batch_bytes import check_key
 from rocinante.flows.errors import FlowError, check_range
@@ -41,7 +39,7 @@ INDEX_PROBE_KEY: Final = KEY_V4.pack(0, FAMILY_V4, 0, bytes(4), bytes(4), 0, 0)
 
 ADDRESS_BYTES: Final = (4, 16)
 _ARROWS: Final = ("->", "→", ">")
-EndpointLike: TypeAlias = str | tuple[Any, ...]
+type EndpointLike = str | tuple[Any, ...]
 """A flow endpoint, as a string or an (address, port) tuple."""
 
 BACKEND_NAME_HINT: Final = "for a name, use backend_name"

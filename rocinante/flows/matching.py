@@ -1,7 +1,5 @@
 """Vectorized filter matching and zone extraction on batches, tables and packed keys, without decoding the flows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import lru_cache

@@ -3,8 +3,6 @@
 Timestamps are Unix milliseconds, where 0 means unset. Counters are u64 totals of packets and bytes since the flow
 started."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterator
 from contextlib import suppress

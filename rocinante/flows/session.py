@@ -18,8 +18,6 @@ A *listing* records that some affinity agent has a backend in its file. Its key 
 that a mirror of the service's sessions does not receive them. A request selects them only if it names their zone
 (`FlowFilter.for_request`). `is_status_key` defines them, and the two functions after it are its forms for many keys."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from enum import IntEnum

@@ -8,8 +8,6 @@ several datacenters write the same flow, the update time identifies the newest r
 time. It runs from the current time instead if the update time is in the future or the flow would already have expired,
 so an update always keeps a flow alive. A flow with `NO_DEADLINE` never expires."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -12,8 +12,6 @@ deadline and update time at fixed offsets:
     variable: wide, then the tail: u8 length | backend name | u16 length | application data
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

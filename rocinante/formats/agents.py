@@ -1,7 +1,5 @@
 """The status of an agent, as reported by agents and displayed by nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum

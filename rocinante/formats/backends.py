@@ -1,7 +1,5 @@
 """The status of services and their backends, as the API returns it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum

@@ -2,8 +2,6 @@
 
 Retention deletes only files that are listed here, and a node reads its backup metrics from the same file."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
@@ -52,7 +50,7 @@ def read_history(path: Path) -> BackupHistory:
         return BackupHistory(backups, float(document["max_age_s"]))
     except FileNotFoundError:
         return BackupHistory()
-    except (ValueError, TypeError, KeyError, OverflowError):
+    except ValueError, TypeError, KeyError, OverflowError:
         raise FailedPrecondition(
             f"{path} is corrupt or not a backup history: move it aside; the existing backups will then never be "
             "deleted automatically"

@@ -1,7 +1,5 @@
 """The summary of a fleet of load balancers, whose size is bounded however many there are."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

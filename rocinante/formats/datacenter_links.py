@@ -1,7 +1,5 @@
 """The status of a link to another datacenter, as reported by nodes and displayed by clients."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Any, NamedTuple

@@ -1,16 +1,11 @@
 """Converts dataclasses to and from protobuf messages and REST API JSON objects that have the same field names."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import is_dataclass
 from functools import cache
-from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Final, get_args, get_origin, get_type_hints
 
 from google.protobuf.message import Message
-
-M = TypeVar("M", bound=Message)
-V = TypeVar("V")
 
 
 def dataclass_to_dict(instance: Any) -> dict[str, Any]:
@@ -24,18 +19,18 @@ def _to_json_value(value: Any) -> Any:
     return dataclass_to_dict(value) if is_dataclass(value) else value
 
 
-def rename_keys(values: Mapping[str, V], names: Mapping[str, str]) -> dict[str, V]:
+def rename_keys[V](values: Mapping[str, V], names: Mapping[str, str]) -> dict[str, V]:
     """Returns `values` in their order, with the keys in `names` replaced. It serves the few fields whose names in JSON
     and protobuf differ from those in Python."""
     return {names.get(key, key): value for key, value in values.items()}
 
 
-def dataclass_to_message(message_type: type[M], instance: Any) -> M:
+def dataclass_to_message[M: Message](message_type: type[M], instance: Any) -> M:
     """Converts a dataclass to a protobuf message with the same field names."""
     return message_type(**dataclass_to_dict(instance))
 
 
-def message_to_dataclass(dataclass_type: type[V], message: Message) -> V:
+def message_to_dataclass[V](dataclass_type: type[V], message: Message) -> V:
     """Converts a protobuf message to a dataclass with the same field names. Each enum decides how to handle a value
     that only newer releases know."""
     return dataclass_type(

@@ -1,7 +1,5 @@
 """Formats durations, and parses those such as `30s`, `250ms`, `1h30m`, `2d`, or a plain number of seconds."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

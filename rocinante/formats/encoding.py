@@ -1,8 +1,6 @@
 """Decodes text files in the encodings that editors use: UTF-8 with or without a byte order mark, UTF-16 (called
 "Unicode" on Windows) and UTF-32."""
 
-from __future__ import annotations
-
 
 def decode_text(content: bytes, errors: str = "strict") -> str:
     """Detects the encoding of `content` and returns the text without its byte order mark. Raises UnicodeDecodeError."""

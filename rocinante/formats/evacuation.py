@@ -1,7 +1,5 @@
 """The evacuation, return or drill of a host or datacenter, as the API returns it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, NamedTuple

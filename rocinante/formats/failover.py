@@ -1,7 +1,5 @@
 """What would happen if a balancer or a datacenter were lost, as the API returns it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Final

@@ -13,8 +13,6 @@ Input requires only `protocol`, `source` and `destination`; other fields may be 
 a string (`"192.0.2.1:41234"`). Output may also include `id`, `origin` and the rates of `flow top`, which
 `record_from_json` ignores."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import json
@@ -217,5 +215,5 @@ def _parse_flags(value: Any) -> FlowFlag:
 def _decode_application_data(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
-    except (ValueError, binascii.Error):
+    except ValueError, binascii.Error:
         raise FlowError("application_data", "is not valid base64") from None

@@ -3,10 +3,8 @@
 An invalid message raises InvalidArgument with the path of the field in the message, such as
 `flows[3].original.zone`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument
@@ -32,7 +30,6 @@ from rocinante.flows.key import unmap_key
 from rocinante.formats import flow_objects
 from rocinante.pb.v1 import flow_pb2 as pb
 
-_T = TypeVar("_T")
 _SMALL_IPV4_HEADERS: Final = {
     HEADER_BYTES + count * PAIRS[BatchKind.V4].size: build_batch(BatchKind.V4, count, ()) for count in range(1, 17)
 }
@@ -124,7 +121,7 @@ def encode_put_batch(records: Sequence[FlowRecord], field_path: str = "flows") -
     return _encode_one_batch(len(records), encode_single_batch, records, field_path)
 
 
-def _encode_one_batch(count: int, encode: Callable[[_T], bytes], flows: _T, field_path: str) -> bytes:
+def _encode_one_batch[T](count: int, encode: Callable[[T], bytes], flows: T, field_path: str) -> bytes:
     if not 1 <= count <= limits.FLOW_BATCH_RECORDS_MAX:
         raise InvalidArgument(field_path, f"must contain 1 to {limits.FLOW_BATCH_RECORDS_MAX} flows, got {count}")
     try:

@@ -5,8 +5,6 @@ Reading a message through Python attributes would cost ten times as much as read
 from the network: the protobuf library or the state machine has serialized them, so each field occurs at most once, in
 the order of the field numbers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

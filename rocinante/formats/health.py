@@ -1,8 +1,6 @@
 """Data types for the alerts, events, metrics and traffic of a cluster, as reported by servers and displayed by
 clients."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

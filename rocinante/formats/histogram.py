@@ -1,7 +1,5 @@
 """Duration histograms for `/metrics` in the Prometheus format: cumulative buckets, a sum and a count."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 

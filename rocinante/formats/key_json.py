@@ -1,7 +1,5 @@
 """The JSON representation of keys and values, used by the REST API and the CLI."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

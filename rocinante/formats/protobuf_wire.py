@@ -1,7 +1,5 @@
 """Helpers for the protobuf wire format, used to assemble messages whose large fields are already encoded."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from google.protobuf.message import Message

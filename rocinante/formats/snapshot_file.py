@@ -8,8 +8,6 @@ The JSON object has `cluster`, `datacenter`, `lineage`, `index`, `term`, `taken_
 the file gets its final name only after that. A writer locks its temporary file, so the next writer in the same
 directory can recognize and delete the file of one that was killed."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os
@@ -147,7 +145,7 @@ def read_header(path: Path) -> SavedSnapshot:
         numbers, texts = (saved.index, saved.term, saved.bytes), (saved.cluster, saved.datacenter, saved.lineage)
         well_formed = all(isinstance(n, int) and n > 0 for n in numbers) and isinstance(saved.taken_ms, int)
         well_formed = well_formed and all(isinstance(text, str) for text in (*texts, saved.digest))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         well_formed = False
     if not well_formed:
         raise FailedPrecondition(f"{path}: the header is corrupt; use another copy")

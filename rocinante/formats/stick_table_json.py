@@ -1,7 +1,5 @@
 """The JSON representation of stick tables and their entries, used by the REST API and the CLI."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

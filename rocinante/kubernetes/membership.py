@@ -7,8 +7,6 @@
 - A pod that was killed before it could leave is removed by the leader's pod.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence

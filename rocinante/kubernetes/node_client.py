@@ -1,7 +1,5 @@
 """Queries the status of this pod's node, and connects to the cluster with the node's own token and certificate."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -62,7 +60,7 @@ class NodeClient:
                 server_name=self._node_config.address,
             )
             node_status = json.loads(body) if status == 200 else None
-        except (ConfigError, OSError, ValueError):
+        except ConfigError, OSError, ValueError:
             return None
         is_own_node = isinstance(node_status, dict) and node_status.get("id") == format_id(self._node_config.id)
         return node_status if is_own_node else None

@@ -5,8 +5,6 @@ node's cluster membership (`membership.py`). On SIGTERM, it first removes the no
 scaled down, and then stops the node as `systemctl stop` would. The process exits when the node does, with the same exit
 status."""
 
-from __future__ import annotations
-
 import logging
 import select
 import shutil

@@ -4,8 +4,6 @@ The YAML lists the nodes with which the cluster was bootstrapped. Additional pod
 settings as the first node, except for their name and address. Such a pod runs with a copy of the file that also lists
 the additional pods."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from pathlib import Path
 from typing import Any, Final

@@ -6,8 +6,6 @@
   volume. This flag is stored outside all volumes, in the ConfigMap that has the same name as the StatefulSet.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -68,7 +66,7 @@ class StatefulSetClient:
         try:
             self._host, self._port = environment[API_HOST_VARIABLE], int(environment.get(API_PORT_VARIABLE) or 443)
             self._namespace = (account_dir / "namespace").read_text().strip()
-        except (KeyError, ValueError, OSError):
+        except KeyError, ValueError, OSError:
             raise InvalidArgument(
                 "",
                 f"not running in a Kubernetes pod with a service account ({API_HOST_VARIABLE}, {account_dir}): "
@@ -141,5 +139,5 @@ def _extract_error_message(response_body: bytes) -> str:
     """Extracts the message from a Kubernetes Status object, falling back to the start of the raw body."""
     try:
         return str(json.loads(response_body)["message"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return response_body[:200].decode(errors="replace")

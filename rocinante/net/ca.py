@@ -2,8 +2,6 @@
 
 Generated keys use the P-256 curve. Files are written atomically, and private keys are readable only by their owner."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
@@ -63,7 +61,7 @@ def find_key_pair(certificates: Sequence[x509.Certificate], content: bytes) -> C
     block = _PEM_KEY.search(content)
     try:
         key = serialization.load_pem_private_key(block[0] if block else b"", None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         key = None
     if not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
         raise ValueError("has no unencrypted EC or RSA key of a CA")  # noqa: TRY004  (the content is wrong)

@@ -1,7 +1,5 @@
 """Parses X.509 certificates in PEM files, and checks them for truncation and expiry before they are used."""
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Sequence
@@ -96,6 +94,6 @@ def _is_issued_by(certificate: Certificate, issuer: Certificate) -> bool:
 
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (InvalidSignature, TypeError, ValueError):
+    except InvalidSignature, TypeError, ValueError:
         return False
     return True

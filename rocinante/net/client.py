@@ -10,8 +10,6 @@
 
 Methods that wait for a call raise `CallFailed` for every kind of failure."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """The client side of a gRPC connection. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -2,8 +2,6 @@
 
 See doc/http-grpc-status-mapping.md and doc/PROTOCOL-HTTP2.md in the gRPC repository."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final
 

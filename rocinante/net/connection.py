@@ -3,8 +3,6 @@
 `ServerConnection` and `ClientConnection` add the logic for each side. The owner of a connection receives the events of
 its calls in order. `stream` is the HTTP/2 stream ID of a call."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass

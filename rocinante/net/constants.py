@@ -1,7 +1,5 @@
 """Limits and timeouts for network connections. Names include the unit. Per-call limits are in `limits.py`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante import limits

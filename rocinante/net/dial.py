@@ -4,8 +4,6 @@ The addresses of a host name are tried until one connects (`HappyEyeballsConnect
 next attempt only by `ATTEMPT_DELAY_S`, as in RFC 8305, section 5. While no address responds, the name is resolved
 again, so that a node that has just moved is found despite a stale DNS response."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import random
@@ -13,7 +11,7 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from rocinante import limits
 from rocinante.identity import is_ip, split_endpoint
@@ -129,15 +127,13 @@ def format_dial_error_clause(error: OSError, description: str) -> str:
     return description if describe_tls_error(error) else f"it {description}"
 
 
-C = TypeVar("C")
-
 ATTEMPT_DELAY_S: Final = 0.25
 """Time to wait for a connection attempt before also trying the next address."""
 RESOLVE_RETRY_S: Final = 0.5
 """Time without a response from any address after which the host name is resolved again."""
 
 
-class HappyEyeballsConnector(Generic[C]):
+class HappyEyeballsConnector[C]:
     """Connects to a host name by racing its IP addresses (Happy Eyeballs). Each instance is used once.
 
     `connect` connects to an IP address. `close` closes a connection that lost the race."""

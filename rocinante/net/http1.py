@@ -5,8 +5,6 @@ The REST listener also parses its requests with `split_request_head` and `HttpBo
 `HttpRequestParser` and `HttpReply` perform no I/O. `HttpServer` serves connections on an event loop, and supports
 persistent connections and pipelining."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time
@@ -14,7 +12,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from email.utils import formatdate
 from functools import lru_cache, partial
 from io import BytesIO
-from types import MappingProxyType
 from typing import IO, Final, NamedTuple, cast
 
 from rocinante.limits import KIB
@@ -81,7 +78,7 @@ class HttpRequest(NamedTuple):
     headers: Mapping[bytes, bytes]
     """Headers by lowercase name. The values of a repeated header are joined with commas."""
     body: bytes = b""
-    repeated: Mapping[bytes, Sequence[bytes]] = MappingProxyType({})
+    repeated: Mapping[bytes, Sequence[bytes]] = frozendict()
     """The separate values of each header that occurs more than once."""
     is_http10: bool = False
     """Whether the request is treated as HTTP/1.0, because its version is missing or is not 1.1."""

@@ -7,8 +7,6 @@ see in a process's memory map that it is not in use.
 Incoming frames are reported to an `Http2EventListener`. Outgoing data is buffered until `Http2Connection.data_to_send`
 is called."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from importlib import import_module

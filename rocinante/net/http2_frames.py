@@ -1,7 +1,5 @@
 """Reads HTTP/2 frames where the library cannot: before it has the connection, or to work around its limits."""
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final
 

@@ -1,8 +1,6 @@
 """The HTTP/2 backend based on h2. It is pure Python and runs everywhere, but is several times slower per call than
 ngh2."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Mapping

@@ -2,8 +2,6 @@
 
 libnghttp2 rejects requests with a malformed `:authority` header, so `AuthoritySanitizer` rewrites it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

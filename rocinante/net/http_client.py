@@ -2,8 +2,6 @@
 
 It calls the transport of httpx directly, because `httpx.Client` would log each request and read proxy settings."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Mapping
 from contextlib import closing

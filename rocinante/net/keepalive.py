@@ -2,8 +2,6 @@
 
 All times are in seconds of a monotonic clock."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 from math import floor

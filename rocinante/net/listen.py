@@ -5,8 +5,6 @@ A connection whose descriptor number is too high is therefore closed immediately
 for files. The top of the remaining range is reserved for other nodes, operators and HTTP. On those descriptors, HTTP
 serves only health and status requests."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging
@@ -80,7 +78,7 @@ def accept_connection(listener: socket.socket) -> AcceptedConnection | None:
     Raises OSError, with an errno from `RESOURCE_ERRNOS` if the system is out of resources."""
     try:
         connection, peer = listener.accept()
-    except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+    except BlockingIOError, InterruptedError, ConnectionAbortedError:
         return None
     if DESCRIPTOR_BUDGET.allows_connection(connection.fileno()):
         return connection, peer

@@ -1,7 +1,5 @@
 """gRPC message framing: a one-byte compression flag, a four-byte length, and the message."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from typing import Final

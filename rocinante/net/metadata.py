@@ -2,8 +2,6 @@
 
 Metadata values are base64-encoded if the key ends in `-bin`."""
 
-from __future__ import annotations
-
 import binascii
 import math
 import re

@@ -9,8 +9,6 @@ own clients always get a response: startup depends on the other nodes, and the P
 commands, understands why a node is not ready. They are identified by their first SETTINGS frame
 (`is_native_client`)."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Mapping

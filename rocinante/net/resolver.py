@@ -5,8 +5,6 @@ runs in its own thread, which is abandoned if all callers stop waiting. Concurre
 lookup. Results are cached briefly, because a node that is down is dialed several times per second, which would put load
 on the DNS servers."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

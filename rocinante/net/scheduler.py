@@ -9,8 +9,6 @@ waker's CPU, even if another CPU is idle. A thread that has sent a notification 
 first. If a CPU-bound process is waiting for the same CPU, yielding can cost several milliseconds. When that happens, no
 thread yields for one second."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

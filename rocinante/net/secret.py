@@ -8,8 +8,6 @@ A node's certificate and its key exist only in memory. The certificate is valid 
 about a year after it, so that a wrong clock does not separate the nodes. It is reissued every month, because some
 browsers reject a validity of more than 825 days."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import ssl

@@ -3,8 +3,6 @@
 The application is a function that receives each new `IncomingCall`. It either rejects the call immediately or installs
 handlers for its messages."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -1,7 +1,5 @@
 """The interface of a gRPC call for server-side handlers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The server side of a gRPC connection. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
@@ -268,7 +266,7 @@ class FastPathConnection(ServerConnection):
         """Returns and caches the fast path handler for the request headers, or None if the method has none."""
         try:
             method = self._methods.get(parse_request_headers(headers).path)
-        except (GrpcCallError, NotGrpcError):
+        except GrpcCallError, NotGrpcError:
             return None
         if method is not None:
             if len(self._handler_cache) >= _HANDLER_CACHE_MAX:

@@ -11,8 +11,6 @@ stays in use and an alarm reports the reason.
 While a cluster migrates to or from TLS, its nodes accept both TLS and plaintext on one port, and use TLS with every
 node that supports it (`allow_plaintext`)."""
 
-from __future__ import annotations
-
 import math
 import os
 import ssl

@@ -5,8 +5,6 @@ receives it. A connection that sends nothing is closed after a timeout.
 
 A relay has two endpoints, and forwards the data that arrives at either one to the other."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -140,7 +138,7 @@ class TlsDetectingAcceptor(SocketAcceptor):
     def _peek_first_byte(self, connection: socket.socket, peer: Any) -> None:
         try:
             first_byte = connection.recv(1, socket.MSG_PEEK)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         except OSError:
             first_byte = b""

@@ -11,8 +11,6 @@ each certificate in DER format and unpadded URL-safe base64. Only the first part
 
 Tokens are bearer tokens (RFC 6750). Without TLS, they do not protect against attackers who can capture traffic."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import os
@@ -222,7 +220,7 @@ def token_from_header(value: str) -> str:
     if scheme.lower() == "basic":
         try:
             return base64.b64decode(rest.strip(), validate=True).decode().partition(":")[2]
-        except (binascii.Error, UnicodeDecodeError):
+        except binascii.Error, UnicodeDecodeError:
             return ""
     return ""
 

@@ -2,13 +2,11 @@
 
 It dispatches events, batches the writes of one event loop iteration, and applies backpressure to writers."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-from typing import Generic, TypeVar, cast
+from typing import cast
 from weakref import WeakKeyDictionary
 
 from rocinante.net import constants
@@ -16,7 +14,6 @@ from rocinante.net.connection import ConnectionEvent, GrpcConnection, MessageRec
 from rocinante.net.http2 import FatalConnectionError
 from rocinante.net.scheduler import get_scheduler
 
-C = TypeVar("C", bound=GrpcConnection)
 MessageCallback = Callable[[bytes], bool | None]
 """Consumes a message, and returns True if it cannot take the next one yet."""
 
@@ -46,7 +43,7 @@ class SharedBufferProtocol(asyncio.BufferedProtocol, ABC):
         self.handle_data(self._buffer[:nbytes])
 
 
-class GrpcProtocol(SharedBufferProtocol, Generic[C]):
+class GrpcProtocol[C: GrpcConnection](SharedBufferProtocol):
     """Base asyncio protocol that drives a `GrpcConnection`.
 
     Use it only on its event loop. The owner must call `check_timeouts` about once a second."""

@@ -5,8 +5,6 @@ A pre-candidate changes neither its term nor its vote (dissertation, section 9.6
 disrupt the leader when it rejoins. A candidate's vote requests and its own vote take effect only after the new term and
 vote are durable. Only the first response from each voter is counted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, ClassVar
 

@@ -8,8 +8,6 @@ A call that raises a `RaftError` other than `FatalInconsistency` leaves the stat
 `FatalInconsistency` the node must stop, because its stored data or a message from another node violates a Raft
 invariant."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from random import Random

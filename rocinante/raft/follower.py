@@ -7,8 +7,6 @@ match.
 The current leader has every committed entry (Leader Completeness) unless a voter has lost data. If the leader
 contradicts a committed entry, the follower halts without acknowledging or replacing anything (see `NodeState.halt`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from .node_state import NodeState, RoleState

@@ -11,8 +11,6 @@ A leader cannot serve if its disk has stalled, which it detects itself (`leader.
   more writes without filling a disk that the quorum needs.
 - Safety is not affected: impairments decide who campaigns and when, but never how a node votes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

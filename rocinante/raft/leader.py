@@ -10,8 +10,6 @@ The disk is considered stalled if it makes no progress for an election timeout o
 already committed. Such a leader cannot apply entries, while the other nodes are known to be healthy. A leader therefore
 stays in place if its disk is only slow, if all disks stall together, or if there is no quorum without it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from .handover import SuccessorSelector

@@ -13,8 +13,6 @@ rotation_max_ticks] with the injected random generator. There are two modes:
 
 Rotation does not affect safety, because a holding leader is equivalent to a slow one."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from random import Random
 

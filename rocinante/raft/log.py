@@ -17,8 +17,6 @@ acknowledges them. A truncation also clips the in-flight writes. The acknowledgm
 newer entry at the same index as persisted, even if both have the same term (the ABA problem of asynchronous
 storage)."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -11,8 +11,6 @@ the log that it replays.
 A voter that is demoted in a joint configuration keeps voting in the outgoing half. It stays in `learners_next` until
 the cluster leaves the joint configuration."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

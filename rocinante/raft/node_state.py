@@ -5,8 +5,6 @@ A `NodeState` has exactly one `RoleState` at a time. Role-specific state (votes,
 when the role changes. Roles change only through the `become_*` methods, which `core.Raft` implements. A message that
 depends on state that is not yet durable goes to `outbox_after_persist`."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from random import Random
 from typing import ClassVar, Final

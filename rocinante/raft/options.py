@@ -4,8 +4,6 @@
 in ticks, whose length the caller chooses. Sizes are in bytes of entry data plus `log.ENTRY_OVERHEAD_BYTES` per
 entry."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from enum import StrEnum
 

@@ -11,8 +11,6 @@
   the caller reports the result of the transfer.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from enum import StrEnum
 from typing import Final

@@ -3,8 +3,6 @@
 A decision in a joint configuration needs a majority of both halves (dissertation, section 4.3). An empty half wins
 every vote and commits every index, so a simple configuration is a joint one with an empty outgoing half."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from enum import IntEnum
 from itertools import repeat

@@ -7,8 +7,6 @@ one round also confirms all earlier rounds.
 The caller must check that the leader has committed an entry in its own term. Rounds from different terms cannot be
 confused, because each leader restarts the numbering and never sees messages from other terms."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from .quorum import joint_commit_index

@@ -9,8 +9,6 @@ something to send. Small entries may be deferred until the next tick for peers t
 disk. Only entries from the leader's own term are committed by counting replicas, and earlier entries are committed
 along with them (paper, section 5.4.2 and figure 8)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import attrgetter
 

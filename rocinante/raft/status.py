@@ -1,7 +1,5 @@
 """An immutable copy of a node's Raft status, for the REST API, metrics and tests."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

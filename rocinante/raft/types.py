@@ -6,8 +6,6 @@ These are plain data with only trivial methods. The core accepts and returns the
 Indexes and terms are integers from 1, and node IDs are unsigned 64-bit integers. For all three, 0 means "none". Time is
 measured in ticks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from typing import NamedTuple

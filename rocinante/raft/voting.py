@@ -14,8 +14,6 @@ requests votes under the old configuration. It may then need the vote of a node 
 was demoted by that change and rejects the candidate because its own log is longer. Without this rule, neither node
 could be elected."""
 
-from __future__ import annotations
-
 from .node_state import NodeState
 from .types import NONE, Message, MessageType
 

@@ -9,8 +9,6 @@ labels (`rejected_keys.py`), from which credentials are removed (`redaction.py`)
 
 `client.limits` (client/rate_limits.py) adds the threads and the communication with the cluster."""
 
-from __future__ import annotations
-
 from rocinante.ratelimit.clock import WindowClock
 from rocinante.ratelimit.counter_encoding import (
     COUNTS_TABLE,

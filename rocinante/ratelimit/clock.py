@@ -9,8 +9,6 @@ furthest ahead. The windows of linked datacenters therefore start within one rep
 
 Performs no I/O: the clocks are injected."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Size limits and intervals of the rate limiter. Each name includes its unit."""
 
-from __future__ import annotations
-
 from typing import Final
 
 WINDOW_S_MAX: Final = 366 * 86_400

@@ -17,8 +17,6 @@ digests. A client application chooses both. The agent for Envoy and nginx derive
 entries: for `user=ann` in the domain `shop`, it displays `shop.user` and `user=ann`, and counts under the name
 `shop/user` and the key `ann`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 from itertools import islice, product

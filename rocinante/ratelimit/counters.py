@@ -19,13 +19,11 @@ A window is identified by one integer: its length in seconds and the number of s
 Its keys are sharded over many small dicts, because resizing or freeing a dict with a million keys would delay
 decisions."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from rocinante.ratelimit import constants
 from rocinante.ratelimit.counter_encoding import (
@@ -37,7 +35,6 @@ from rocinante.ratelimit.counter_encoding import (
 )
 from rocinante.stick_tables import StickError
 
-T = TypeVar("T", bound=Sized)
 _SHARD_COUNT: Final = 64
 _SHARD_MASK: Final = _SHARD_COUNT - 1
 _KEYS_FREED_PER_STEP: Final = 10_000
@@ -200,7 +197,7 @@ class RemoteCounts:
         return sum(len(shard.sums) for shards in list(self.windows.values()) for shard in shards)
 
 
-def _replace_shards(shards: list[T], factory: Callable[[], T]) -> Iterator[int]:
+def _replace_shards[T: Sized](shards: list[T], factory: Callable[[], T]) -> Iterator[int]:
     """Replaces the shards with empty ones, one per step, while other threads may be reading them. Yields the key count
     of each replaced shard."""
     for shard_index in range(len(shards)):

@@ -7,8 +7,6 @@ front ends therefore display the same text for a key, and `limit clear` accepts 
 A value is a secret if its name indicates one (`authorization`, `api_key`) or if it looks like a credential. Writers
 redact before publishing. Readers redact again, because entries that 0.4.0 stored have keys in plaintext."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Sequence
 from functools import lru_cache

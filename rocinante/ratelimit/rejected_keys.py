@@ -1,8 +1,6 @@
 """Tracks keys that a rate limit recently rejected, with the limit and the rejecting process. Processes publish them in
 a separate stick table for display to operators."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -142,7 +140,7 @@ def decode_rejection(data: bytes, now_ms: int, entry_key: bytes = b"") -> Limite
         values: Mapping[str, Any] = decode_data(REJECTIONS_TABLE, data)
         name, key, front_end = json.loads(values["server_key"])
         refused, limit, length_s, window_number, scaled_rate = values["gpc"]
-    except (StickError, ValueError, TypeError):
+    except StickError, ValueError, TypeError:
         return None
     if not length_s:
         return None

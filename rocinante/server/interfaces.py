@@ -4,8 +4,6 @@ Futures are `concurrent.futures.Future`: a waitress worker blocks on `.result(ti
 them. The node's threads complete them, so callbacks must be short and must not block. A future fails with a
 `RocinanteError` and cannot be canceled."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass

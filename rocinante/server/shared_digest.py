@@ -1,7 +1,5 @@
 """Computes the digest of replicated keys and stick entries on the event loop, for either end of a link."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Final

@@ -4,8 +4,6 @@ A rejection (a `RocinanteError`) is a regular outcome and is cached for retries 
 a bug. It propagates to the caller and stops the node, because a state machine that continued could diverge from the
 other replicas."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager

@@ -7,8 +7,6 @@ it proposes the command (`server/api/grpc/etcd/auth.py`).
 A user's writes are wrapped in AS_OF commands, which are rejected if users or roles changed after the command was
 created. A write therefore never takes effect after the entry that revoked its permission."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace

@@ -8,8 +8,6 @@ change its behavior, add a version here. A released version never changes, becau
 A version has a flag only for a rule that changes the result of an existing command. An optional field needs none
 below `OLDEST_SERVED_VERSION`, because no release proposed it before the version that introduced it."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

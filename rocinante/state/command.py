@@ -20,8 +20,6 @@ it.
 The response messages contain no maps, so they serialize identically on all nodes. Results are cached as bytes, so a
 caller that modifies the returned object cannot alter the cache."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """Limits and intervals of the state machine. Limits that several packages share are in rocinante/limits.py."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.limits import KIB, MIB

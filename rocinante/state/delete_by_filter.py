@@ -7,8 +7,6 @@ range gets its own command, so a flow whose backend changed after the scan is no
 Before cluster version 8, a command cannot hide status records, so the row range is split around them instead. That
 misses only a status record which is created inside one of the parts, between the scan and the command."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field, replace

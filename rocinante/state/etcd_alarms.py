@@ -4,8 +4,6 @@ version 5.
 As in etcd, an alarm on any member applies to the whole cluster. NOSPACE blocks commands that add keys or leases, and
 CORRUPT blocks all writes to keys and leases. Flows and stick tables are not affected."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

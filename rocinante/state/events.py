@@ -1,7 +1,5 @@
 """The change events that an applied log entry produces for watchers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 

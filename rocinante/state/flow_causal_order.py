@@ -5,8 +5,6 @@ record or deletion that it replaces, and the highest timestamp wins everywhere. 
 The physical component is the fastest clock among the linked datacenters (`max_skew_ms`), so a write also wins
 over earlier writes that have not arrived yet. Renewals are exempt (`tables/record_copies.py`)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -7,8 +7,6 @@ W4 of docs/internals/links.md.
     u32 flows | flows × (u64 decided_ms | u64 stamp_ms)
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Load balancers release a few flows per command, and a deletion has a fixed cost 
 of FLOW_DELETE or FLOW_END commands that differ only in their keys. Each gets the count that it would get alone. The
 order of free rows, tombstones and events can differ, which is why runs depend on the cluster version."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 It runs once, after the entry has been applied, so it does not depend on how the commands were evaluated. It disregards
 their order, and counts rejected updates. That can only add a holder, which then ignores the deletion."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import repeat
 from typing import Final, NamedTuple
@@ -76,7 +74,7 @@ def _iter_updated_keys(updates: Sequence[LogCommand]) -> Iterator[_UpdatedKeys]:
                 continue
             for keys in iter_batch_keys(parse_batch(batch)):
                 yield _UpdatedKeys(keys, compute_signatures(np.full(len(keys), session, np.uint64)))
-        except (InvalidArgument, FlowError):
+        except InvalidArgument, FlowError:
             pass  # the command was rejected
         position += 1
 

@@ -14,8 +14,6 @@ therefore carries the timeouts of all states, for each zone and protocol in its 
     | classes × TCP states × 2 (without and with a reply) × u64 timeout (ms; 0 if timeouts are off)
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -94,7 +92,7 @@ class UpdateLifetimes:
             classes = np.frombuffer(body, _CLASS_DTYPE, record_count, offset)
             offset += classes.nbytes
             timeouts_ms = np.frombuffer(body, _TIMEOUTS_DTYPE, class_count, offset)
-        except (struct.error, ValueError):
+        except struct.error, ValueError:
             raise InvalidArgument("timeouts", "are truncated") from None
         if int(classes.max(initial=0)) >= class_count:
             raise InvalidArgument("timeouts", "lack the class of a record")

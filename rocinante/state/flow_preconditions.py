@@ -6,8 +6,6 @@ the timestamps that FLOW_PUT would give them.
     u8 ends replaced | u32 count | count × (u16 length | key | 16 bytes of digest) | FLOW_PUT body
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from hashlib import blake2b

@@ -2,8 +2,6 @@
 
 `flow_update_rules.py` defines their effect, and `flow_write_runs.py` applies them."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from enum import IntFlag

@@ -5,8 +5,6 @@ update. A bulk update reads its live records as a packed lookup does (`tables/fl
 under IPv4-mapped addresses is converted to IPv4, and the response numbers all origins. Any other update lists only the
 origins of its records, in order of appearance. Only a new cluster version could change which updates are bulk."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import accumulate, pairwise

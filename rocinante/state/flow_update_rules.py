@@ -5,8 +5,6 @@ datacenter. A record that meets the condition is written. If a key occurs twice,
 of the first. From cluster version 6, a *renewal*, which selects only the deadline, keeps the timestamp of a live record
 (`tables/record_copies.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from copy import copy
 from typing import Final, NamedTuple

@@ -13,8 +13,6 @@ Consecutive small updates with the same options and different flows are also eva
 
 Commands that share a write have one change event, which can be split into theirs (`FlowChangeEvent.split_writes`)."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, chain, compress, islice, pairwise, repeat, starmap

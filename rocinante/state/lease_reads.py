@@ -1,7 +1,5 @@
 """Read-only lease queries of the state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple

@@ -11,8 +11,6 @@ In cluster version 2, leases expire by the cluster time instead (`server/node/ma
 and renew commands carry that time, and periods without a leader extend the lease (`LeaderOutage`). This applies until
 all nodes are upgraded."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager

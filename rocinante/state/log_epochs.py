@@ -12,8 +12,6 @@ because the time differs.
 The epochs of links (`tables/replication_history.py`) cannot serve here: they exist only in linked clusters, start some
 entries after the term, and cover positions that were recovered without the events that a watcher needs."""
 
-from __future__ import annotations
-
 import struct
 from enum import IntEnum
 from hashlib import blake2b

@@ -6,8 +6,6 @@ bounded time. A large read proceeds in chunks at a fixed revision, and `apply` c
 owns the results of a read. No code in `state/` reads a clock. Disk access goes only through `BackendFactory`, and the
 only randomness is the secrets of the hash index. Neither affects a result."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing

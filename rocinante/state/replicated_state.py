@@ -1,8 +1,6 @@
 """Defines `ReplicatedState`, the container for all replicated data. `applier.py` modifies it, and `machine.py`
 synchronizes access to it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 

@@ -13,8 +13,6 @@ Three limits cause eviction:
 A session also expires after `SESSION_IDLE_MS_MAX` without use, measured in cluster uptime (in cluster time before
 cluster version 3). A retry that arrives too late is therefore rejected, and never executed twice."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import OrderedDict
 from collections.abc import Container, Iterable, Sequence

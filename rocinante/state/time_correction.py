@@ -11,8 +11,6 @@ Corrections are numbered. A command that advances the time or expires entries by
 correction and committed after it. After the first correction, such a command therefore takes effect only inside a
 CLOCK_FENCE with the current correction number."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -7,8 +7,6 @@ because two load balancers may use the same name for different tables. An entry 
 HAProxy to another without being decoded. The exception is `server_key`, which is stored as a string because the
 protocol's dictionary IDs are valid for only one connection."""
 
-from __future__ import annotations
-
 from rocinante.stick_tables.batch import StickEntry
 from rocinante.stick_tables.errors import StickError
 from rocinante.stick_tables.keys import KeyType

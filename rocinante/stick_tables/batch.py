@@ -6,8 +6,6 @@ events.
 All integers are big-endian. Format 1 has no stamps; the cluster adds them. Format 2 has one stamp per entry, and may
 also contain cleared entries, which have the data length `DELETED_LENGTH` and no data."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple

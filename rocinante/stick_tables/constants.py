@@ -1,7 +1,5 @@
 """Size limits for stick tables. Each name includes its unit."""
 
-from __future__ import annotations
-
 from typing import Final
 
 NAME_BYTES_MAX: Final = 255

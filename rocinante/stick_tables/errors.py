@@ -1,7 +1,5 @@
 """The exception raised for an invalid stick table definition or entry."""
 
-from __future__ import annotations
-
 from rocinante.errors import InvalidArgument
 
 

@@ -5,8 +5,6 @@ unprintable characters as escape sequences, and `parse_key_candidates` accepts a
 contain text that looks like an escape sequence, so `parse_key_candidates` returns every key that would be displayed as
 the given text."""
 
-from __future__ import annotations
-
 import re
 import sys
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """The keys or the data of many stick table entries in one buffer, and their conversion to and from fixed-width rows."""
 
-from __future__ import annotations
-
 import sys
 from array import array
 from collections.abc import Collection, Iterator, Sequence

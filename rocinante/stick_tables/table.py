@@ -1,8 +1,6 @@
 """Stick table definitions: the key type, the columns and the entry TTL, and their encoding in the HAProxy peers
 protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import Enum
 from typing import Final, NamedTuple
@@ -116,7 +114,7 @@ class StickTable(NamedTuple):
         the only one, is the literal interpretation. Raises StickError."""
         try:
             candidates = parse_key_candidates(self.key_type, text)
-        except (OverflowError, ValueError):
+        except OverflowError, ValueError:
             raise StickError("key", f"{text!r}: expected {EXPECTED_KEY_FORMATS[self.key_type]}") from None
         if len(candidates) > 1:
             candidates = [key for key in candidates if self.has(key)] or candidates[:1]

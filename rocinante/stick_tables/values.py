@@ -3,8 +3,6 @@
 Several load balancers may have an entry for the same key, each counting only its own traffic. `aggregate_entries` sums
 them. The agents write these sums to their HAProxy instances, and the cluster displays them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple

@@ -1,8 +1,6 @@
 """Variable-length integer encoding of the HAProxy peers protocol. The first byte of a multi-byte integer carries only
 four bits of the value."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.stick_tables.errors import StickError

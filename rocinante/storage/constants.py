@@ -1,7 +1,5 @@
 """Limits and intervals of the storage package, with units in their names. Shared limits are in rocinante/limits.py."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.limits import MIB

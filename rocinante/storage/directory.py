@@ -18,8 +18,6 @@ synced, it atomically replaces that file with a complete one. This distinguishes
 corrupt directory. After an interrupted initialization the node has acknowledged nothing, so the directory is
 initialized again. A corrupt directory is never modified."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import json
@@ -195,7 +193,7 @@ class LockedDataDirectory:
                 "identity": _parse_identity(stored),
                 "complete": stored["complete"] is True,
             }
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             raise DataDirectoryError(f"damaged data directory: cannot parse {path}; {CORRUPTION_ADVICE}") from None
 
     def _write_identity(self, identity: NodeIdentity, *, complete: bool) -> None:
@@ -310,7 +308,7 @@ def check_in_place(path: Path, opened: os.stat_result | None = None) -> None:
     succeed even then, but the next start would not find them."""
     try:
         is_in_place = os.path.samestat(current := path.stat(), opened or current)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         is_in_place = False
     except OSError as error:
         if is_transient_error(error):

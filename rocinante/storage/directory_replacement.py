@@ -12,8 +12,6 @@ After a crash, the directory therefore has the old contents, the new contents, o
 next replacement first completes step 3. `identity.json` is moved out first and moved in last, so that older versions
 also reject a partial directory."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

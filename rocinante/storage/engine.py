@@ -2,8 +2,6 @@
 directory (directory.py). The memory engine keeps the log and snapshots in memory. Only the WAL writer thread writes the
 log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from hashlib import blake2b

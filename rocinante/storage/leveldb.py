@@ -8,8 +8,6 @@ Each store has its own directory under `keys/`, so a new store can be populated 
 A store consists of two databases. Items with the key prefix "r" are the values. They are written in key order, so
 LevelDB never needs to compact them. In a shared database, compactions would rewrite them repeatedly."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import resource
@@ -19,7 +17,7 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from time import monotonic
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
 import plyvel
@@ -46,10 +44,9 @@ _LATENCY_WINDOW_S: Final = 1.0
 _SLOW_LOOKUP_S: Final = 0.0003
 """Latency below which a lookup has not waited long enough for the disk to matter."""
 _RUSAGE_SCOPE: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
-Database: TypeAlias = Any
+type Database = Any
 """A `plyvel.DB`, usable from any thread until `close`. Every method may raise one of `DATABASE_ERRORS`."""
-Item: TypeAlias = tuple[bytes, bytes]
-T = TypeVar("T")
+type Item = tuple[bytes, bytes]
 
 
 class SstableOptions(NamedTuple):
@@ -196,7 +193,7 @@ class LevelDbKeyStore:
         now_s = monotonic()
         return now_s - self._last_lookup_s < _LATENCY_WINDOW_S <= now_s - self._last_io_wait_s
 
-    def _read(self, read: Callable[..., T], first_key: bytes, *arguments: object) -> T:
+    def _read[T](self, read: Callable[..., T], first_key: bytes, *arguments: object) -> T:
         """Calls `read` with the database of `first_key`, and records whether it waited for disk I/O.
 
         The latency alone does not tell, because plyvel releases the GIL, and a busy node is slow to return it."""

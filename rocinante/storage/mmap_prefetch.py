@@ -5,8 +5,6 @@ times longer than reading one page. So after a lookup has waited for disk I/O, a
 newest first. Once they fill most of the memory available for the page cache, it disables readahead for the remaining
 files."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -5,8 +5,6 @@
 
 The crc is zlib's CRC-32 of all following bytes."""
 
-from __future__ import annotations
-
 import struct
 from functools import lru_cache
 from typing import Final

@@ -14,8 +14,6 @@ Computing the digest takes longer than all other work on a snapshot and is neede
 computed on demand from the file (`ensure_digest`). Version 1 files, written only by release 0.1.0, are verified by
 their digest."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import mmap
@@ -407,7 +405,7 @@ class FileSnapshotStore:
                 try:
                     with path.open("rb") as file:
                         snapshots.append(_read_header(file, path).snapshot)
-                except (CorruptionError, FileNotFoundError):
+                except CorruptionError, FileNotFoundError:
                     continue  # Skip corrupt files and files that were pruned concurrently.
         except OSError as error:
             raise self._make_read_error(error) from error

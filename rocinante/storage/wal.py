@@ -12,8 +12,6 @@ sync. Segment space is preallocated, so the sync has nothing else to flush.
 
 Only the WAL writer thread writes. Any thread may call `read`, `check_files`, `size_bytes` and `recyclable_bytes`."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections import deque

@@ -1,8 +1,6 @@
 """File access for the WAL. Log files are written in place and synced, never renamed. Simulations substitute subclasses
 of `SegmentFile`, `WalDirectory` and `WalHighWaterMark`."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -22,8 +22,6 @@ it. A frame's first crc covers only the next 32 bytes, up to and including the b
   index.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@ shows that it was acknowledged.
 Only the most recent entries are kept in memory. `WalExtentIndex` locates the others in the segments, so that they can
 be read for a lagging follower or applied at startup."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections import deque

@@ -6,8 +6,6 @@ Sampling costs the same for one million flows as for ten million. A table is div
 one row is selected from each. The selection is deterministic, so two samples can be compared. The offset within each
 stratum is pseudorandom, so a periodic pattern in the table, such as round-robin backends, does not bias the sample."""
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 from collections.abc import Mapping

@@ -1,8 +1,6 @@
 """Counts the open flows of given backends in one vectorized pass, apart by the kind of balancer that wrote them
 (docs/internals/flow-format.md). Sessions are left out, because they are found faster by their service's address."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple

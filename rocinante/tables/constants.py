@@ -1,7 +1,5 @@
 """Limits of the flow table package, with units in their names. Shared limits are in rocinante/limits.py."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.limits import KIB, MIB

@@ -3,8 +3,6 @@
 The flow tables use it to determine which origins are linked and when their flows expire. The commands that modify it
 are in `state/datacenter_links/`, and docs/internals/links.md specifies them. A client's mirror has no links."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ A flow that moves to another datacenter has a record under both origins. It coun
 datacenter needs no extra capacity to take over the flows of a failed one. The count is derived from the tables and is
 not stored in snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

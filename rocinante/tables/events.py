@@ -1,7 +1,5 @@
 """Change events of the flow tables, consumed by watchers and datacenter links."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Sequence
 from enum import IntEnum

@@ -4,8 +4,6 @@ When a flow's newest record expires, its older records in other origins are dele
 deletion travels between datacenters like any other. From cluster version 7, an *expiry note* therefore states that the
 record with this key and timestamp has expired (`Tombstones.add_expiries`), and a link sends it before the deletion."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import numpy as np

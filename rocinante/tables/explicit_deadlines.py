@@ -5,8 +5,6 @@ and linked datacenters reject unknown bits in a record, so the flag is stored be
 
 A write has *deadline sources*: one byte per record, a single byte for all records, or none if all are `DEFAULT`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Encoding and decoding of the bodies of flow commands. `state/command.py` documents their layout."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from typing import Final, NamedTuple

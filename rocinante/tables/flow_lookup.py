@@ -4,8 +4,6 @@
 describes the response). If several origins have a record for a key, the newest wins, as in `FlowTables.get`. Ties go to
 the origin whose name sorts first, except among copies (`record_copies.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import repeat
 from typing import Final, NamedTuple
@@ -264,7 +262,7 @@ class BulkFlowLookup:
     def get_values(self, positions: I64) -> list[bytes]:
         """Returns the values that were found for the keys at `positions`."""
         values: list[bytes] = self._slots[positions].tolist()
-        return list(map(self._overflow.get, positions.tolist(), values)) if self._overflow else values
+        return list(map(self._overflow.get, positions.tolist(), values, strict=False)) if self._overflow else values
 
     def iter_flows(self) -> Iterator[tuple[bytes, StoredFlow]]:
         """Iterates over (key, flow) for each flow that was found."""

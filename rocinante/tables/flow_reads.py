@@ -2,13 +2,11 @@
 
 Each method holds the state machine's lock for a bounded time. Methods that scan many flows work in chunks."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
-from typing import Concatenate, Final, NamedTuple, ParamSpec, TypeVar
+from typing import Concatenate, Final, NamedTuple
 
 import numpy as np
 
@@ -40,8 +38,6 @@ from rocinante.tables.rows import ROW_OVERHEAD_BYTES, RawArray
 from rocinante.tables.service_sizes import count_new_by_label, estimate_service_sizes
 from rocinante.tables.status_records import count_status_records, split_at_status_rows
 
-P = ParamSpec("P")
-T = TypeVar("T")
 _BULK_LOOKUP_KEYS_MIN: Final = 8
 """Minimum number of keys for a vectorized lookup. Fewer keys are faster to look up individually."""
 
@@ -87,7 +83,9 @@ class FlowReadMixin:
     _tables: FlowTables
     _position: AppliedPosition
 
-    def _call_locked(self, func: Callable[Concatenate[FlowTables, P], T], *args: P.args, **options: P.kwargs) -> T:
+    def _call_locked[**P, T](
+        self, func: Callable[Concatenate[FlowTables, P], T], *args: P.args, **options: P.kwargs
+    ) -> T:
         """Calls `func` with the flow tables while holding the state machine's lock."""
         with self.lock:
             return func(self._tables, *args, **options)

@@ -3,10 +3,8 @@
 If a filter specifies addresses or ports, `RowStore.search` first selects the rows whose keys contain them, and only
 those are compared with the full filter. Otherwise every row is compared."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -106,9 +104,6 @@ class FlowRowStore(RowStore):
         if rows.size:
             encoded.append(build_fixed_width_batch(self.keys[rows], self.slots[rows]))
         return encoded
-
-
-_V = TypeVar("_V")
 
 
 class StoredFlow(NamedTuple):
@@ -226,9 +221,9 @@ def add_saturating(times_ms: RawArray, delta_ms: int) -> U64:
     return times
 
 
-def group_by_key_length(values: dict[bytes, _V]) -> dict[int, dict[bytes, _V]]:
+def group_by_key_length[V](values: dict[bytes, V]) -> dict[int, dict[bytes, V]]:
     """Groups values by key length. Omits keys whose length is not valid for a flow."""
-    groups: dict[int, dict[bytes, _V]] = {}
+    groups: dict[int, dict[bytes, V]] = {}
     for key, value in values.items():
         if len(key) in SLOT_BYTES:
             groups.setdefault(len(key), {})[key] = value

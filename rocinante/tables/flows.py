@@ -7,8 +7,6 @@ Reads hold the state machine's lock for chunks of `FLOW_CHUNK_RECORDS` rows, and
 listing returns a record exactly once if it exists from the first page to the last. A record that is added or removed
 during the listing may or may not be returned."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Collection, Container, Sequence
 from typing import Final

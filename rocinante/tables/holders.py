@@ -7,8 +7,6 @@ happens to 0.6 % of the sessions if a flow has five holders, and to 5 % if it ha
 
 The masks are not replicated. A row that existed before this node began to keep them matches every session."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

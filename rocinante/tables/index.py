@@ -15,8 +15,6 @@ The hash is pair-multiply-shift (Thorup, "High speed hashing for integers and st
 strongly universal, followed by a bijective mixing step. Without that step, the hashes of consecutive keys, such as the
 ports of one client, fall into only a few pages for one secret in several hundred."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from typing import Any

@@ -13,14 +13,12 @@ tracking, which lets a reconnecting datacenter receive only the rows that change
 the log index of its last change. This is ambiguous only for a row that has not changed for 4 billion entries, which may
 then be sent unnecessarily."""
 
-from __future__ import annotations
-
 import mmap
 import secrets
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
@@ -29,7 +27,7 @@ from rocinante.errors import ResourceExhausted
 from rocinante.limits import MIB
 from rocinante.tables.index import HashIndex, count_index_cells
 
-ArrayAllocator: TypeAlias = Callable[[int, DTypeLike], NDArray[Any]]
+type ArrayAllocator = Callable[[int, DTypeLike], NDArray[Any]]
 """Allocator for a table's arrays, called with an item count and a dtype: either `reserve_array` or a function that
 allocates memory shared between processes."""
 

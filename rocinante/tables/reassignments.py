@@ -5,8 +5,6 @@ A written record need not be the one that reads return, because another origin m
 therefore compares the results of reads before and after the write. It reads only the flows that already have a record
 with another backend or a later deadline, so new flows and refreshed records cost one index lookup per origin."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -8,8 +8,6 @@ Reads select the newest record as before, and then the longest-lived of its copi
 latest deadline. A reader that lacks this rule returns the same content with an earlier deadline. An expiry ends only
 older records, so the other copies survive it. A deletion gets a later timestamp, and ends them all."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -9,8 +9,6 @@ Every subscriber stores the source's history with its replica. If the source doe
 has lost changes that the subscriber has, and it recovers them from that replica (`state/datacenter_links/recovery.py`).
 A log without epochs, as written by version 0.4.0, counts as one epoch whose ID is the cluster's incarnation."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from itertools import dropwhile

@@ -11,8 +11,6 @@ end. Row numbers are therefore identical on all nodes and can be used in cursors
 `index.py` looks up the keys, and `slot_writer.py` writes the values. If a batch writes a row more than once, the last
 value wins."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from functools import cache
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 The *label* of a session is the stored name of its service. All listings have the label `LISTINGS`. The label of any
 other flow is empty."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final

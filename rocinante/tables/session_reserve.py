@@ -10,8 +10,6 @@ without one are sent elsewhere.
 A node decides this before it proposes a command. The result therefore need not be the same on all nodes, and can rest
 on estimates."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping

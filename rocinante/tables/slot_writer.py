@@ -1,7 +1,5 @@
 """Writes values into the rows of a row store, whose arrays `rows.py` describes. Compiled with Cython."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import cython

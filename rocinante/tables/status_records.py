@@ -5,8 +5,6 @@ two *reserves* of `STATUS_RESERVE_RECORDS` each: one for the operators' intents,
 and nodes write by themselves. A writer thus cannot grow the table without limit, and reports cannot crowd out a state.
 A reserve counts the records of all origins, including those that were written while the table had room."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 

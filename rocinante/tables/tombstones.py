@@ -11,8 +11,6 @@ order writes (`state/flow_causal_order.py`).
 The number of tombstones is limited to a fraction of the number of flows, and the oldest are discarded first. A
 datacenter that needs discarded tombstones gets a full sync, which is no more expensive at that point."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache

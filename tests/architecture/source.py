@@ -1,7 +1,5 @@
 """Parses the project's source files once and caches them for the architecture tests."""
 
-from __future__ import annotations
-
 import ast
 import gc
 import subprocess
@@ -110,7 +108,7 @@ def repository_files() -> list[Path]:
             ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
             cwd=ROOT, capture_output=True, check=True,
         ).stdout.decode()  # fmt: skip
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return sorted(path for path in ROOT.rglob("*") if path.is_file() and ".venv" not in path.parts)
     paths = [ROOT / name for name in listing.split("\0") if name]
     return sorted(path for path in paths if path.is_file())

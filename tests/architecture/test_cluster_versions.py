@@ -1,7 +1,5 @@
 """Checks that old cluster versions are only replayed (`rocinante/server/node/consensus/cluster_version.py`)."""
 
-from __future__ import annotations
-
 import ast
 
 import pytest

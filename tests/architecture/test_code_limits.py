@@ -1,8 +1,6 @@
 """Enforces code limits: function length, module docstrings, explicit exports and the use of broad exception
 handlers."""
 
-from __future__ import annotations
-
 import ast
 
 import pytest

@@ -1,8 +1,6 @@
 """Checks that links, file names, identifiers and messages in the documentation and in comments refer to things that
 exist."""
 
-from __future__ import annotations
-
 import builtins
 import fnmatch
 import re

@@ -1,7 +1,5 @@
 """Enforces the layering of ARCHITECTURE.md, the purity of the core packages and the declared dependencies."""
 
-from __future__ import annotations
-
 import ast
 import sys
 import tomllib

@@ -1,7 +1,5 @@
 """Checks that shared test code is in helper modules, not in test modules or `conftest.py` files."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import pytest

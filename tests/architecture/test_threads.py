@@ -1,7 +1,5 @@
 """Checks that the thread table in docs/internals/threads.md matches the names of a node's threads."""
 
-from __future__ import annotations
-
 import ast
 import re
 

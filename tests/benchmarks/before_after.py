@@ -2,8 +2,6 @@
 
 python -m tests.benchmarks.before_after --rounds 5 stick --entries 100000"""
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

@@ -3,8 +3,6 @@
 A browser requests the document of a page, and then its resources, six at a time. All browsers share a fixed set of
 persistent connections, so that accepting connections does not dilute the differences between two configurations."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

@@ -8,8 +8,6 @@ returns the winning record. It is implemented as Flow/Update with `if_absent`, a
     lookup   in process: `affinity.get_or_assign` of a known flow, compared with `mirror.get`
 """
 
-from __future__ import annotations
-
 import random
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """The options and output formats that the benchmark scripts share."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import signal

@@ -15,8 +15,6 @@ acknowledged.
     single  one record at a time on an idle system: a put of one flow, a SET with WAIT, a put of one key
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

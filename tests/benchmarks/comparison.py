@@ -11,8 +11,6 @@ All systems are up at the same time and their runs are interleaved, so other wor
 Compare results only within one invocation. The table shows the medians over all rounds. The last system is compared
 with each of the others by the median of the per-round ratios."""
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys
@@ -20,7 +18,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from statistics import median
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from rocinante.cli.bench import print_report_table
 from rocinante.tools.bench.load import CallStats
@@ -41,12 +39,11 @@ class NamedSystem(Protocol):
     def name(self) -> str: ...
 
 
-S = TypeVar("S", bound=NamedSystem, contravariant=True)
 RunMetrics = Mapping[str, float]
 """Metrics of one workload on one system in one round."""
 
 
-class Workload(Protocol[S]):
+class Workload[S: NamedSystem](Protocol):
     @property
     def name(self) -> str: ...
     def run_once(self, system: S) -> RunMetrics:
@@ -86,7 +83,7 @@ class ResultRow:
         }
 
 
-def run_interleaved(
+def run_interleaved[S: NamedSystem](
     systems: Sequence[S], workloads: Iterable[Workload[S]], rounds: int, *, is_quiet: bool = False
 ) -> list[ResultRow]:
     """Runs each workload `rounds` times on each system, shuffling the order of the systems in every round."""

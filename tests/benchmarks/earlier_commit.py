@@ -1,7 +1,5 @@
 """Builds the package of an earlier commit, so that a benchmark can compare it with the current one."""
 
-from __future__ import annotations
-
 import compileall
 import os
 import subprocess

@@ -2,8 +2,6 @@
 
 The result is the growth of this process's resident memory."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import time

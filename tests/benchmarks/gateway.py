@@ -20,8 +20,6 @@ The systems are:
     earlier         the agent and the node of the commit that --against names
     conntrackd      tuned as in `rocinante bench conntrack`"""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """Defines what the gateway benchmarks need from a lab, whichever topology and replication system it has."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Measures the time until both gateways of a pair have no flow to a disabled backend that had all of them."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from dataclasses import dataclass

@@ -6,8 +6,6 @@
 `open` spaces its flows evenly, and never waits for one. For each line on its standard input, it prints the number of
 flows that have received a response."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Opens long flows beside the benchmark's load, times the arrival of their copies, and tests them after a failover."""
 
-from __future__ import annotations
-
 import math
 import socket
 import struct

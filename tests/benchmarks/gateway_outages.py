@@ -7,8 +7,6 @@ failure   the same when a gateway that carries half of the clients is powered of
 reload    the time from `flush ruleset` until each of 64 services accepts a connection. For comparison, `nft -f`
           loads the same table from a file"""
 
-from __future__ import annotations
-
 import tempfile
 import threading
 import time

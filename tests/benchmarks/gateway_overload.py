@@ -6,8 +6,6 @@
 The long flows are 25 TCP connections, and 50 UDP flows with a datagram every 5 s and a timeout of 30 s. The standby
 must have them every second. Each run ends with a failover, after the agents have caught up."""
 
-from __future__ import annotations
-
 import json
 import socket
 import time

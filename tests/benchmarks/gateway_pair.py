@@ -1,7 +1,5 @@
 """Puts two backends behind a pair of gateways, which balance with the agent or with a static copy of its rules."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Iterator, Sequence

@@ -8,8 +8,6 @@ Real connections fill the table, and then the traffic stops. The tables are:
 The agents are observed from outside. A scan is a burst of CPU time in the main thread, and a separate count is one in
 the other threads. The cost per pass is reported too, because an agent repeats a slow pass less often."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Two routed datacenters for the steady-state benchmark. The load passes through the two ECMP gateways of dc1."""
 
-from __future__ import annotations
-
 import json
 import math
 import tempfile

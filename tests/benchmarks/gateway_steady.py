@@ -1,7 +1,5 @@
 """Measures a deployment under a fixed rate of new flows, once its tables have stopped growing."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

@@ -11,8 +11,6 @@
 `probe` does the same once for each address, from a port that `fill` does not use.
 `await-count` exits when the connection table has at most this many entries."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 import sys

@@ -5,8 +5,6 @@ command that prints JSON; this module only extracts values from that output. Res
 so rows can be run one at a time, and `--write` renders that file as the table in docs/benchmarks.md. The file also
 records the date and the load average before each command."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

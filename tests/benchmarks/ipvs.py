@@ -3,8 +3,6 @@
 One agent process receives the entries from a fake master daemon and writes them to a node. A second one then starts
 with an empty table and installs them through a fake backup daemon. All processes share this host."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import socket

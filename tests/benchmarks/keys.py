@@ -9,8 +9,6 @@ results are validated in two ways. Every response must contain a message, becaus
 rejected gRPC call is a 200 response without one. After each round of puts, the key's version on every node must have
 increased by the number of puts sent, and the watch must have reported each of them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import struct

@@ -6,8 +6,6 @@
 |        the search delays the lookups
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

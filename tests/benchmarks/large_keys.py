@@ -10,8 +10,6 @@ snapshot, a prefix deletion and a compaction, and the time from startup to the f
 The disk of a virtual machine can stall, so the maximum write latency is also measured without a background
 operation."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
@@ -83,7 +81,7 @@ async def connect(endpoint: str) -> LoadChannel:
         try:
             (channel,) = await open_channels([endpoint], 5.0)
             await channel.unary_call(RANGE_METHOD, request, bytes, 5.0)
-        except (CallFailed, Unavailable):
+        except CallFailed, Unavailable:
             if time.monotonic() > deadline_s:
                 raise
             await asyncio.sleep(0.02)

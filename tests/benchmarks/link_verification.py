@@ -5,8 +5,6 @@ Two single-node datacenters hold the same flows. The benchmark measures the CPU 
 verification off and on. A forwarder then flips one bit of one record right after a verification, which is the worst
 case, and the benchmark measures the time until the subscriber reports the mismatch and until it has repaired it."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

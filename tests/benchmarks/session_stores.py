@@ -6,8 +6,6 @@ reuse their connections to the backends.
 
 The agent is then restarted with many sessions, while clients measure their slowest request."""
 
-from __future__ import annotations
-
 import argparse
 import random
 import re

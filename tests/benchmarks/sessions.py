@@ -8,8 +8,6 @@
 
 Each setup has its own proxy process, and they receive the load in turn. docs/internals/benchmarks.md has the method."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import secrets

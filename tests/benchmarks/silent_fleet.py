@@ -7,8 +7,6 @@ and each other phase lasts 8 s. The exit status is 1 if there was an election.
     *_cpu_s         CPU time of the leader in a phase, minus what it needs for the same time without reports
     write_ms_max    latency of the slowest write of the key"""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import threading

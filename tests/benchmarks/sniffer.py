@@ -4,8 +4,6 @@ Each stage includes the previous ones: `decode` (dpkt), `track` (the flow tracke
 `--pcap` does). The benchmark measures CPU time, so a busy host has little effect on it. As root it also runs `live`,
 which captures as many packets as possible from the loopback interface under a UDP flood."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

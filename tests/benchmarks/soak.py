@@ -6,8 +6,6 @@ and of flow batches that expire. During the first third of the entries, caches f
 compactions run. After that, usage must be flat: a node's peak memory and disk usage in the last third may exceed that
 in the second third only by a small tolerance. The exit status is 0 if usage is flat and 1 if it has grown."""
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys
@@ -90,7 +88,7 @@ def track_peak_usage(cluster: Cluster, entries: int) -> list[tuple[int, ...]]:
         if applied_count >= reports * entries / REPORTS:
             reports += 1
             print(f"{applied_count:>9,} entries: memory {memory / MIB:.0f} MiB, disk {disk / MIB:.0f} MiB", flush=True)
-        peaks[third] = tuple(map(max, peaks[third], (memory, disk)))  # type: ignore[assignment]
+        peaks[third] = tuple(map(max, peaks[third], (memory, disk), strict=False))  # type: ignore[assignment]
         cluster.wait_until(lambda before=applied_count: applied_index() - first > before, "the next entry", STALL_S)  # type: ignore[misc]
         time.sleep(1)
     return [*peaks]
@@ -126,7 +124,7 @@ def main() -> int:
                 while not stop.wait(options.pause):
                     try:
                         step(client)
-                    except (ResourceExhausted, Unavailable, OutcomeUnknown):
+                    except ResourceExhausted, Unavailable, OutcomeUnknown:
                         stop.wait(0.1)  # Back off and retry, for example if the cluster is full.
 
             futures = [pool.submit(repeat, step) for step in steps]

@@ -2,8 +2,6 @@
 
 Each system runs with its own defaults on the loopback interface."""
 
-from __future__ import annotations
-
 import platform
 import shutil
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Prints the client's version. For each round number on its input, it then checks that one client's writes reach the
 other's affinity, mirrors and watches, which stay open throughout, and prints "ok"."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

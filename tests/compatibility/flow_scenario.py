@@ -3,8 +3,6 @@
 Prints the client's version, and then one line of JSON for each flow, with the result of each operation on it and the
 record that a reader sees afterward. Times are described relative to the operation, so that two runs can be compared."""
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import fields, replace

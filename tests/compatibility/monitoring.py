@@ -1,7 +1,5 @@
 """Describes what dashboards and scripts read from a running node: its metrics, and the keys of its status."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

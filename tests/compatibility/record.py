@@ -15,8 +15,6 @@ The linked samples up to 0.10.0 were recorded afterward in the same way, with ea
 `snapshot save`, and without the commands and optional fields of later cluster versions. Their dc2 also ran the script
 under the preceding cluster version, so its log contains an upgrade of that state. 0.1.0 has no links."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

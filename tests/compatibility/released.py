@@ -3,8 +3,6 @@
 It is extracted and byte-compiled once and kept in pytest's cache directory (`make clean` removes it), because
 a node that has to compile its source needs several times more CPU to start."""
 
-from __future__ import annotations
-
 import compileall
 import subprocess
 import tarfile

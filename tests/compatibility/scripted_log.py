@@ -3,8 +3,6 @@
 A real cluster proposes many of them only after a rare race or at a limit, so `record.py` appends them to the log of a
 killed node. When a cluster version adds a rule, add a case whose result differs with and without it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Final

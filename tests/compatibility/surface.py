@@ -1,8 +1,6 @@
 """Describes the public API surface that programs and operators may rely on: function signatures, CLI flags, REST
 routes with their operation IDs and JSON keys, protobuf messages, settings and metrics."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import importlib
@@ -77,7 +75,7 @@ def _describe_parameters(function: Any) -> list[list[Any]] | str | None:
         return STANDARD_LIBRARY
     try:
         parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return [
         [parameter.name, parameter.kind.name, parameter.default is not parameter.empty]

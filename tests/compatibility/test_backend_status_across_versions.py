@@ -1,7 +1,5 @@
 """Tests that agents of the previous release and of this version follow drains and failures with the nodes of both."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import chdir
 from pathlib import Path

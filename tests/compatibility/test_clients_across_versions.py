@@ -1,8 +1,6 @@
 """Tests that clients and agents of the previous release and of this version work with the nodes of both, and through an
 upgrade."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import subprocess

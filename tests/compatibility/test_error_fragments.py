@@ -3,8 +3,6 @@
 The literals are duplicated on purpose. If a test fails, restore the text in the product instead of updating the
 test."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Provokes errors on real nodes, and checks their reasons in each interface."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,8 +1,6 @@
 """Compares the results and lifetimes of one seeded sequence of flow operations (`flow_scenario.py`) between releases.
 Each release runs it with its own client and a real node with the default settings."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Runs a gateway of 0.10.0 beside a current one in the gateway simulation."""
 
-from __future__ import annotations
-
 import importlib
 import runpy
 import sys

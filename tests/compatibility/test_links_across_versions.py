@@ -1,7 +1,5 @@
 """Tests replication in both directions between datacenters of the previous release and of this version."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from operator import attrgetter

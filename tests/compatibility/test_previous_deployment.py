@@ -1,7 +1,5 @@
 """Runs the deployment script of the previous release's manual, with that release's files for HAProxy and nginx."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -3,8 +3,6 @@ the same digests.
 
 `record.py` records the baseline once per release."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from pathlib import Path

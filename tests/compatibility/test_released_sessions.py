@@ -3,8 +3,6 @@
 `sessions.tar.xz` has the data directory and a backup of the node, the agent's state directory, their configurations,
 and a list of the 40 sessions. The service has no checks, so nothing connects to its backends."""
 
-from __future__ import annotations
-
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path

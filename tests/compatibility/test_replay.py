@@ -2,8 +2,6 @@
 
 `record.py` describes the samples. Each comes with a backup and a digest, which its own release has produced."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import tarfile

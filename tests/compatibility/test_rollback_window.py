@@ -1,8 +1,6 @@
 """Tests holding an upgrade from the previous release, rolling it back, and finalizing it. The new release is this
 code with a simulated cluster version."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests a rolling upgrade from the previous release to this version, one node at a time, under write load."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests an upgrade of a cluster that 0.10.0 keeps at a cluster version that this release does not serve."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

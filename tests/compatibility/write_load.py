@@ -1,7 +1,5 @@
 """A continuous load of key, flow and stick table writes, which remembers what the cluster has acknowledged."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, Self

@@ -3,8 +3,6 @@ tests/faults/README.md for the steps of a round.
 
 Exit status: 0 (success), 1 (violation found), 2 (usage error), 3 (cannot run on this host)."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -4,12 +4,10 @@ They model three kinds of users. `SingleNodeClient` uses etcd's gRPC API on one 
 partitioned node really receives requests and each write is sent only once. `RetryingClient` is the Python client, with
 all nodes, a session and retries. `RestKeyClient` is its REST counterpart."""
 
-from __future__ import annotations
-
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import grpc
 from google.protobuf.message import Message
@@ -32,7 +30,6 @@ _EXPECTED_CODES: Final = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED)
 
 _NOT_SENT: Final = ("failed to connect to all addresses", "connections to all backends failing")
 """Prefixes of the gRPC errors for a request that was never sent because there was no connection."""
-_R = TypeVar("_R", bound=Message)
 
 
 class KeyClient(ABC):
@@ -95,7 +92,7 @@ class SingleNodeClient(KeyClient):
         self._endpoint = endpoint
         self._rpc = RawRpcClient()
 
-    def _call(self, method: str, request: Message, response: type[_R]) -> _R:
+    def _call[R: Message](self, method: str, request: Message, response: type[R]) -> R:
         try:
             return self._rpc.call(self._endpoint, f"/etcdserverpb.KV/{method}", request, response, TIMEOUT_S)
         except grpc.RpcError as error:

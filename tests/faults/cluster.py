@@ -8,8 +8,6 @@ Extends tests/support/cluster.py with control over the network between the nodes
 output (`mark_logs`, `log_since_mark`), memory usage, and tracking of expected exits. Leaving the `with` block stops all
 processes and heals the network."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final

@@ -7,8 +7,6 @@ survives, and most unsynced data is lost.
 
 `close` removes a volume, and `remove_stale_volumes` removes those left over from earlier runs."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

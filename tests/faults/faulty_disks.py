@@ -9,8 +9,6 @@ clusters.
     disks[leader].volume.fill()
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -11,8 +11,6 @@ Key operations are get, put, delete and cas (`expected` → `value`; `output` is
 has its own records and writes them in batches with an increasing counter. The `output` of a flow read is the counter of
 each record: 0 if the record is missing, and -1 if its counters disagree."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import defaultdict

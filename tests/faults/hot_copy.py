@@ -4,8 +4,6 @@ refuse to start.
 A hot copy is taken like a file-level backup: file by file, in arbitrary order, while the node is running. It must
 contain the state at some point in time after the copy started."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

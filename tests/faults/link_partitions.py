@@ -4,8 +4,6 @@ Both write flows and stick table entries continuously. After some partitions the
 or one datacenter is short of CPU. The datacenters must catch up without intervention after each partition, and must
 have identical data at the end."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

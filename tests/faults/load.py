@@ -8,8 +8,6 @@ process, it is not slowed down by the harness, and the checker runs while there 
 
 Key names contain the round number, so each round's history starts from an empty state."""
 
-from __future__ import annotations
-
 import json
 import random
 import signal

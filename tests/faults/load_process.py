@@ -1,7 +1,5 @@
 """Starts the load generator (load.py) as a subprocess and notifies it when a round starts and ends."""
 
-from __future__ import annotations
-
 import json
 import select
 import subprocess

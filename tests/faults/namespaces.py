@@ -11,8 +11,6 @@ namespace.
 
 Each run has its own bridge, so all runs use the same addresses and ports."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

@@ -10,8 +10,6 @@ affected packets. A fault that affected no packets had no effect.
 TCP hides duplicate packets from the nodes, so there is no duplication fault. The simulator covers duplicated and
 reordered *messages*."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -4,8 +4,6 @@ Performs no I/O, and the same arguments produce the same plan. Faults are schedu
 contains every fault once, with a cluster size that the fault supports. Rounds of a batch that need the same kind of
 cluster share one (a `RoundGroup`)."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Sequence

@@ -11,8 +11,6 @@ shared file.
 
 The library has no effect until a rule is added. Its layout of the control file must match the one in this module."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import shutil

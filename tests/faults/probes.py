@@ -10,8 +10,6 @@ During a round, one thread per node sends it puts and linearizable gets, and ano
 - `/livez` fails only if the fault is a local stall.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import threading
@@ -264,7 +262,7 @@ def _http_request(node: NodeProcess, method: str, path: str, timeout_s: float) -
         connection.request(method, path, b"probe" if method == "PUT" else None)
         response = connection.getresponse()
         return response.status, response.read()
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return 0, b""
     finally:
         connection.close()

@@ -14,8 +14,6 @@ the cluster (`kill`, `stop`, `pause`, `wait_exit`, `expect_exit`), so that the c
 waits for events with the cluster's `wait_...` methods and takes all random choices from `ctx.random`. It does not wait
 for the cluster to recover; the round does that and checks the result (verify.py)."""
 
-from __future__ import annotations
-
 import random
 import re
 import time

@@ -9,8 +9,6 @@ occasionally reordered, as on a real network path.
 
 Prints `ready` on stdout once both devices exist, and on SIGTERM prints the number of delayed packets as JSON."""
 
-from __future__ import annotations
-
 import fcntl
 import heapq
 import json

@@ -3,8 +3,6 @@
 A failed round keeps its directory with the configuration, logs and history. The remaining rounds of its group run on a
 new cluster, because results after a violation would be meaningless."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import shutil

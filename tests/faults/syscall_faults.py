@@ -4,8 +4,6 @@ A scenario consists of a first start with some writes, and a restart with more w
 both runs. The fault is then cleared, and the node must start with every acknowledged write and without any data that
 was never written. Its exit statuses and error messages must be correct too; see `_check_exit`."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests for the disk fault injection tools: the LD_PRELOAD library and the scratch volumes."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

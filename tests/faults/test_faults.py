@@ -1,8 +1,6 @@
 """The quick variant of `make faults`, which runs each quick fault once on as few clusters as possible. Also checks that
 the harness detects a mutant and cleans up after itself."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """Tests for the history checks, using valid histories and histories with a single violation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,8 +1,6 @@
 """Tests that `check_probes` detects each kind of disagreement between requests and probes, and accepts timely
 probes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -6,8 +6,6 @@ default, one of each kind is run.
     ROCINANTE_TEST_SEED=7          selects a different sample
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from random import Random

@@ -1,7 +1,5 @@
 """The checks that run after each round. Each returns a list of violation messages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from typing import Final

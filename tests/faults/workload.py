@@ -8,8 +8,6 @@ It runs the daemon without its servers, as a single-node cluster with the client
 recorded in the JOURNAL file before it is sent (`asked`) and after it is acknowledged (`done`), so the record survives a
 crash. `syscall_faults.py` starts these runs and checks the results."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -8,8 +8,6 @@ input without atheris. The corpus is saved in .fuzz/corpus and is the starting p
 saved in .fuzz/crashes, and the command that replays each is printed. The exit status is 1 if a target failed, and 3 if
 atheris is unavailable."""
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import os

@@ -6,8 +6,6 @@ atheris instruments modules at import time to record branch coverage. This is sl
 that defines the target is imported, with its dependencies. libFuzzer terminates the process itself. After an exception,
 it saves the input and exits with status 77."""
 
-from __future__ import annotations
-
 import importlib
 import logging
 import os

@@ -3,8 +3,6 @@
 Usage: `python -m tests.fuzz.flood ENDPOINT COUNT`. This is a separate process so that a test can stop it reliably by
 killing it."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterator

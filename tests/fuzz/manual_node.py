@@ -5,8 +5,6 @@ the Raft core, `WalWriter`, `ApplyWorker` and the state machine). Nothing runs i
 scenarios fit into a second, and an exception reaches the test instead of terminating the process. Storage uses the
 memory engine; `check_durable` encodes and decodes what the LevelDB engine would write."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from pathlib import Path

@@ -4,8 +4,6 @@ checks too.
 The OpenAPI document defines 503 as a temporary failure. Such a response must have a retryable code and an explanation,
 and must not contradict itself. schemathesis itself reports every other 5xx status."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -4,8 +4,6 @@
 ROCINANTE_FUZZ_FACTOR=50 requests fifty times as many, without derandomization. `make fuzz` prints its seed, and `make
 fuzz SEED=N` repeats the examples of that run."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

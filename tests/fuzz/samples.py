@@ -1,7 +1,5 @@
 """Valid sample inputs that the fuzzers use as seeds for mutation."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Final
 

@@ -1,16 +1,12 @@
 """Hypothesis strategies for hostile input: mutated bytes, and arbitrary protobuf messages built from their
 descriptors."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 from hypothesis import strategies as st
-
-M = TypeVar("M", bound=Message)
 
 BOUNDARY_VALUES: Final = [0, 1, 2, 3, 127, 128, 255, 256, 2**15, 2**16 - 1, 2**31 - 1, 2**31, 2**32 - 1, 2**32, 2**62,
                 2**63 - 1, 2**63, 2**64 - 1]  # fmt: skip
@@ -85,7 +81,7 @@ FieldStrategies = dict[str, st.SearchStrategy[Any]]
 validation."""
 
 
-def proto_messages(
+def proto_messages[M: Message](
     message_type: type[M], overrides: FieldStrategies | None = None, *, depth: int = 3
 ) -> st.SearchStrategy[M]:
     """Generates arbitrary messages of a type, with optional fields, boundary integers and short lists. A field in

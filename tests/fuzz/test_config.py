@@ -3,8 +3,6 @@
 It must exit with status 2, name the file in every error and print no traceback. Pathological files must be handled in
 bounded time."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -2,8 +2,6 @@
 
 It interleaves put, delete, expire, freeze, snapshot, restore, and filtered and paginated listing."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass, replace
 from typing import Any, Final

@@ -2,8 +2,6 @@
 
 The node must return only documented status codes, stay alive and log no errors."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

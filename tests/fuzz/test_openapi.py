@@ -5,8 +5,6 @@ boundary coverage and operation sequences. The only allowed 5xx response is a we
 event stream is excluded because it never ends, and the routes that stop the node or toggle gRPC have their own tests. A
 leader connects to every added member, so members are added only on nodes without a leader."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -2,8 +2,6 @@
 
 `targets/peers.py` describes which messages may stop a node."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 

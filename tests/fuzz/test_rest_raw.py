@@ -2,8 +2,6 @@
 
 The server must return a documented status or close the connection, and keep serving."""
 
-from __future__ import annotations
-
 import re
 import socket
 import time

@@ -1,7 +1,5 @@
 """Runs every fuzz target with its seeds, its regression corpus, and mutations of both."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 

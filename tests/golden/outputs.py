@@ -1,7 +1,5 @@
 """Lists the golden files, each with the function that generates it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial

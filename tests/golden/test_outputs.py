@@ -1,7 +1,5 @@
 """Compares the generated configurations with their golden files."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.golden.outputs import DIRECTORY, OUTPUTS

@@ -1,7 +1,5 @@
 """Lints the scripts of the proxies. Envoy's are templates, so their golden output is linted."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

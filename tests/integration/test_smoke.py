@@ -1,7 +1,5 @@
 """The real processes of `make test`: two linked datacenters, the loss of a leader, and a partition."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 

@@ -7,8 +7,6 @@ test detects.
 Exits with status 1 if a mutant is not detected by its designated check, or if a recorded seed also fails without a
 mutant."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -3,8 +3,6 @@
 It works in a copy of the repository, so the working tree never contains a mutant. Exits with status 1 if a mutant
 survives, and with status 2 if the tests fail without a mutant."""
 
-from __future__ import annotations
-
 import argparse
 import difflib
 import os

@@ -3,8 +3,6 @@
 A mutant is detected if a golden file's output changes, a test fails, or a seeded simulation fails. A failure that only
 shows that the patch itself is broken, such as an undefined name, does not count and is raised as `BrokenPatch`."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import signal

@@ -1,7 +1,5 @@
 """Runs mutation jobs, each in its own process, two at a time."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Defines a mutant: its name, the origin of the bug, the patches that inject it, and the check that must detect it."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tests.mutation.patching import Patch

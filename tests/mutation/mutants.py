@@ -1,7 +1,5 @@
 """The registry of the mutants of Raft and the links, by name."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutation.mutant import Mutant

@@ -1,7 +1,5 @@
 """Mutants of leader election: votes, terms, pre-vote and check-quorum (rocinante/raft)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutation.mutant import mutant

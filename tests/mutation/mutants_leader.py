@@ -1,7 +1,5 @@
 """Mutants of membership changes, linearizable reads and leadership transfer (rocinante/raft)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutation.mutant import mutant

@@ -1,7 +1,5 @@
 """Mutants that each remove a rule of docs/internals/links.md on delayed writes, expiry notes or the gate."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutation.mutant import rule_mutant

@@ -1,7 +1,5 @@
 """Mutants that each remove a position, flow, expiry, capacity or recovery rule of docs/internals/links.md."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutation.mutant import rule_mutant

@@ -1,7 +1,5 @@
 """Mutants of the rules for keys, stick entries and their verification in docs/internals/links.md."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutation.mutant import rule_mutant

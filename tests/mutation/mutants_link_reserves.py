@@ -1,7 +1,5 @@
 """Mutants that remove the rules of docs/internals/links.md which keep one service from displacing another."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutation.mutant import Mutant, rule_mutant

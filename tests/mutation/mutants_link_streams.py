@@ -1,7 +1,5 @@
 """Mutants that remove the rules of docs/internals/links.md which the two ends of a stream enforce."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutation.mutant import rule_mutant

@@ -1,8 +1,6 @@
 """Mutants of the replication links between datacenters (rocinante/server, rocinante/state, rocinante/tables). Each
 reproduces a kind of bug that has shipped before."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutation.mutant import Mutant, linked_mutant, mutant

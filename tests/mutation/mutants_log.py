@@ -1,7 +1,5 @@
 """Mutants of log replication, commit rules and snapshot installation (rocinante/raft)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutation.mutant import mutant

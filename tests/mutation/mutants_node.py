@@ -1,7 +1,5 @@
 """Mutants of the parts of Raft outside the core: persistence, recovery, request handling, sessions and snapshots."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.mutation.mutant import mutant

@@ -1,7 +1,5 @@
 """The mutations that `make mutate` applies: Cosmic Ray's for boundaries and constants, and one that removes a rule."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

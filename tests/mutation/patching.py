@@ -3,8 +3,6 @@
 The text that a patch replaces must occur exactly once in its file. Otherwise the patch is an error, never a test
 result, and the mutant must be updated."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

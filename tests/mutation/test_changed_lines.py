@@ -1,7 +1,5 @@
 """Runs `make mutate` on a small repository."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Checks that the link specification and its mutants name the same rules."""
 
-from __future__ import annotations
-
 import re
 
 from tests.mutation.mutants import MUTANTS

@@ -1,7 +1,5 @@
 """Injects each mutant in `mutants.py` and checks that its designated golden file, test or simulator seed detects it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -2,8 +2,6 @@
 
 The last line of its output is the job's `Detection` as JSON."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

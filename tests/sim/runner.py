@@ -5,8 +5,6 @@
 
 `tests.sim.conntrack`, `tests.sim.haproxy` and the other simulators have the same options."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -5,8 +5,6 @@ the order in which they were scheduled. An event may belong to a host. While it 
 host and `monotonic()` reads that host's clock. The events of a host that has crashed are dropped, and those of a paused
 host are deferred until it resumes."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import random as stdlib_random
@@ -14,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from heapq import heappop, heappush
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 from zlib import crc32
 
 TRACE_LINES_MAX: Final = 400
@@ -29,9 +27,6 @@ EPOCH_NS: Final = 1_700_000_000_000_000_000
 GC_THRESHOLD: Final = 200_000
 """Number of allocations between garbage collections. A run creates few cycles, and collection would cost a tenth of its
 time."""
-
-
-T = TypeVar("T")
 
 
 class ScheduledHost(Protocol):
@@ -167,7 +162,7 @@ class Scheduler:
         self._sequence += 1
         self._run_event(host, self._sequence, callback)
 
-    def call_on_host(self, host: ScheduledHost, function: Callable[[], T]) -> T:
+    def call_on_host[T](self, host: ScheduledHost, function: Callable[[], T]) -> T:
         """Calls `function` with the clocks of `host` and returns its result."""
         previous_host, self.current_host = self.current_host, host
         try:

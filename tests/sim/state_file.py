@@ -1,7 +1,5 @@
 """An in-memory fake of the state file that an agent leaves for its successor on the same host."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

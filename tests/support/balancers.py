@@ -1,7 +1,5 @@
 """Builds the status reports of load balancers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rocinante.client.cluster import build_agent_report

@@ -1,7 +1,5 @@
 """Drives a headless Chromium through Selenium."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -143,7 +141,7 @@ class Browser:
         yet, or is covered."""
         try:
             action(element)
-        except (StaleElementReferenceException, ElementNotInteractableException, ElementClickInterceptedException):
+        except StaleElementReferenceException, ElementNotInteractableException, ElementClickInterceptedException:
             return False
         return True
 

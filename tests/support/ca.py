@@ -1,7 +1,5 @@
 """A test CA that issues TLS certificates for 127.0.0.1."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from rocinante.net.ca import create_ca, issue_certificate

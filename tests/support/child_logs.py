@@ -1,7 +1,5 @@
 """Finds the logs that the child processes of a failed test have written, including those of shared fixtures."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

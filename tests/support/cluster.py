@@ -11,8 +11,6 @@ of the configuration file. Each node has its own data directory and log file und
 deadline and fails early if a node exits unexpectedly. Leaving the `with` block kills all started processes by PID. If
 the block raised an exception, the tail of each log is printed."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os
@@ -36,7 +34,7 @@ from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import admin_pb2
 from tests.support import forkserver
 from tests.support.ports import free_ports
-from tests.support.rpc import RawRpcClient, Response
+from tests.support.rpc import RawRpcClient
 
 ADDRESS: Final = "127.0.0.1"
 START_TIMEOUT_S: Final = 90.0
@@ -123,7 +121,7 @@ class NodeProcess:
             connection.request("GET", path, headers=self.headers)
             response = connection.getresponse()
             body = response.read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None
         finally:
             connection.close()
@@ -416,7 +414,7 @@ class Cluster:
 
     # --- requests
 
-    def call(
+    def call[Response: Message](
         self, number: int, method: str, request: Message, response: type[Response], timeout_s: float = CALL_TIMEOUT_S
     ) -> Response:
         """Makes one gRPC call to a node, without retries. Raises `grpc.RpcError` on failure."""

@@ -1,7 +1,5 @@
 """Sample and generated conntrack entries."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import strategies as st

@@ -12,8 +12,6 @@
 client that uses the member addresses reported by a cluster bypasses them. One node per datacenter starts faster than
 three, so use three only if the test kills a leader."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """A link with a constant delay between two hosts of a lab. It uses tap devices, because not every kernel has netem."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

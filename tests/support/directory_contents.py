@@ -1,7 +1,5 @@
 """Writes, reads and replaces the contents of a sample data directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from rocinante.storage.directory import list_contents

@@ -1,7 +1,5 @@
 """Locates the examples of the manual. The demo uses them too, so this module does not import pytest."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

@@ -3,8 +3,6 @@
 The names are defined in a file that each node and writer mounts over /etc/hosts in a private mount namespace, which
 disappears with the process. Tests that use this module therefore require root."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Runs a real single-node etcd with an empty store, for comparison tests (Debian package `etcd-server`)."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

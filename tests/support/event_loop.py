@@ -1,7 +1,5 @@
 """Lets pytest run a test that is a coroutine function."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import wraps
 

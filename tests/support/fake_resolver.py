@@ -1,7 +1,5 @@
 """A fake DNS resolver that replaces the system resolver in tests."""
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 

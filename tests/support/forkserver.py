@@ -6,8 +6,6 @@ requested it. Two fork servers alternate, so that the nodes of a cluster do not 
 
 Only tests use the fork server (see `enabled`). Benchmarks start their nodes normally."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import importlib

@@ -2,19 +2,15 @@
 
 It is independent of the protocol. All forwarders of a `Network` run on one dedicated thread."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
 import threading
 import time
 from collections.abc import Coroutine, Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tests.support.ports import HOST, free_port
-
-T = TypeVar("T")
 
 CHUNK_BYTES: Final = 256 * 1024
 THROTTLE_INTERVAL_S: Final = 0.05
@@ -88,7 +84,7 @@ class Forwarder:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._relay(reader, target_writer))
                 group.create_task(self._relay(target_reader, writer))
-        except* (OSError, asyncio.CancelledError):
+        except* OSError, asyncio.CancelledError:
             pass  # a side closed or the forwarder was cut; the abort below notifies the other
         finally:
             for stream in writers:
@@ -172,7 +168,7 @@ class Network:
         self._thread.join(OPERATION_TIMEOUT_S)
         self._loop.close()
 
-    def _run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _run_on_loop[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(OPERATION_TIMEOUT_S)
 
 

@@ -1,7 +1,5 @@
 """Plans for the data plane of a gateway, and stand-ins for its failover state and its host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Selects the default Hypothesis settings of each test module by its directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

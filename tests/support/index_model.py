@@ -1,7 +1,5 @@
 """Checks the hash index against a dict."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Makes this process import the modules of `rocinante/compiled.py` from their source files."""
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib.machinery import ModuleSpec

@@ -1,7 +1,5 @@
 """Runs `rocinante agent ipvs` as a process on a `FakeKernel`."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

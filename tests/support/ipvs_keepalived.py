@@ -1,12 +1,9 @@
 """A model of keepalived's FILE_CHECK for the generated configuration. tests/e2e/guest runs the real one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from ipaddress import ip_address
 from pathlib import Path
-from types import MappingProxyType
 
 from rocinante.agents.ipvs.kernel_state import read_jiffies_per_s
 
@@ -17,7 +14,7 @@ def _format_endpoint(host: str, port: str) -> str:
 
 
 def format_kernel_services(
-    config: str, entries: Mapping[str, tuple[int, int]], held: Mapping[str, tuple[int, int]] = MappingProxyType({})
+    config: str, entries: Mapping[str, tuple[int, int]], held: Mapping[str, tuple[int, int]] = frozendict()
 ) -> str:
     """Returns the text of /proc/net/ip_vs after keepalived has read its configuration and the track files. `entries`
     has the active and inactive connections by the address of a real server, and `held` those in holding services."""

@@ -3,8 +3,6 @@
 `KernelTable` follows `ip_vs_proc_conn` of Linux 6.1. `FakeKernel` adds the daemons' sockets on the loopback interface
 and the files in /proc. Neither uses the agent's codec. tests/e2e/guest tests the agent with the real kernel."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import threading

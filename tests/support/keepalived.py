@@ -1,7 +1,5 @@
 """Reads the state of a VRRP instance from keepalived's log."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ Every process that a test starts inherits an environment variable with the ID of
 found too. Namespaces are identified by name (see `netns_name`), and mounts by their location under the run's temporary
 directory."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import uuid
@@ -60,7 +58,7 @@ def _kill_leaked_processes(run_id: str) -> list[str]:
 def _belongs_to_run(process: psutil.Process, run_id: str) -> bool:
     try:
         return process.environ().get(RUN_ID_VARIABLE) == run_id
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return False  # a kernel thread, another user's process, or already exited
 
 

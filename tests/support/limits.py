@@ -1,7 +1,5 @@
 """Finds the module that defines a limit: `rocinante/limits.py`, or the `constants.py` of the package that uses it."""
 
-from __future__ import annotations
-
 from types import ModuleType
 
 from rocinante import limits

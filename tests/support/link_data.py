@@ -1,7 +1,5 @@
 """Builds and reads the flows, keys and stick tables that link tests replicate."""
 
-from __future__ import annotations
-
 import time
 
 from rocinante.client import Client

@@ -1,9 +1,6 @@
 """A fake link manager for `LocalNode`. Tests set its state and inspect the calls that it received."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
-from typing import TypeVar
 
 from rocinante.errors import NotFound, RocinanteError
 from rocinante.server.interfaces import (
@@ -14,8 +11,6 @@ from rocinante.server.interfaces import (
     ReadPoint,
     RemoteLogPosition,
 )
-
-T = TypeVar("T")
 
 
 class LocalSubscriber:
@@ -97,7 +92,7 @@ class LocalLinks:
             raise self.error
 
 
-def _completed_future(result: T) -> Future[T]:
+def _completed_future[T](result: T) -> Future[T]:
     future: Future[T] = Future()
     future.set_result(result)
     return future

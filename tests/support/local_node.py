@@ -5,8 +5,6 @@ tested over real sockets in milliseconds, without processes, elections or disks.
 `be_*` methods simulate cluster conditions (busy, slow, not ready, no leader). Consensus scenarios belong in the tests
 of the real node."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -1,8 +1,6 @@
 """The watch hub of a `LocalNode`: the real `WatchDispatcher`, with a callback for when a watcher is added or
 removed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rocinante.server.node.persistence.watch_dispatcher import WatchCursor, WatchDispatcher

@@ -1,7 +1,5 @@
 """A named pipe between a process and its log file. Its reader can be stalled to simulate a hung container runtime."""
 
-from __future__ import annotations
-
 import os
 import select
 import threading

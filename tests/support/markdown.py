@@ -1,7 +1,5 @@
 """Computes the heading anchors of Markdown pages."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

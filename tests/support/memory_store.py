@@ -3,8 +3,6 @@
 The same tests run against both stores (tests/unit/state/test_disk_keys.py). Simulated nodes store their keys in this
 one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import islice
 from random import Random

@@ -1,7 +1,5 @@
 """Lets a test's own threads use the hosts of a lab."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Opens a node's data directory as the daemon does at startup."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

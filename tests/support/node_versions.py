@@ -1,7 +1,5 @@
 """Selects the software version that a node of a test cluster runs."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

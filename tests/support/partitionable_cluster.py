@@ -1,7 +1,5 @@
 """Partitions between real nodes that need no network namespaces."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

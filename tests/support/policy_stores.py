@@ -1,7 +1,5 @@
 """A policy store that rotates its token in the middle of a request."""
 
-from __future__ import annotations
-
 from rocinante.net.tokens import TokenSet
 from rocinante.server.auth.policy import AccessPolicy
 from rocinante.server.auth.policy_store import PolicyStore

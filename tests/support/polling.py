@@ -1,7 +1,5 @@
 """Polls a condition until it holds."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

@@ -7,8 +7,6 @@ is limited because `select` does not support file descriptors above 1023.
 Ports are below the kernel's ephemeral range (`net.ipv4.ip_local_port_range`, from 32768 by default), so an outgoing
 connection cannot take one between the probe and its use."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import select

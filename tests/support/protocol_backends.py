@@ -1,7 +1,5 @@
 """Backends that speak TLS, HTTP/2 and gRPC on the loopback interface, in threads of the test."""
 
-from __future__ import annotations
-
 import socket
 import socketserver
 import ssl

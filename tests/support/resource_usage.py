@@ -1,7 +1,5 @@
 """Measures the memory and disk usage of a cluster's nodes."""
 
-from __future__ import annotations
-
 import psutil
 
 from tests.support.cluster import Cluster

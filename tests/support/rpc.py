@@ -1,16 +1,11 @@
 """Makes raw gRPC calls by method path, without a client library whose retries could hide a fault."""
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TypeVar
 
 import grpc
 from google.protobuf.message import Message
 
 from rocinante.limits import GRPC_METADATA_BYTES_MAX
-
-Response = TypeVar("Response", bound=Message)
 
 _CHANNEL_OPTIONS = [
     ("grpc.enable_retries", 0),
@@ -34,7 +29,7 @@ class RawRpcClient:
         self._channels: dict[str, grpc.Channel] = {}
         self._retired_channels: list[grpc.Channel] = []
 
-    def call(
+    def call[Response: Message](
         self, endpoint: str, method: str, request: Message, response: type[Response], timeout_s: float = 5.0
     ) -> Response:
         """Calls `/package.Service/Method` at `IP:PORT`. Raises `grpc.RpcError` on failure."""

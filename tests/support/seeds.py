@@ -1,7 +1,5 @@
 """The default random seed for tests that do not define their own."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from typing import Final

@@ -1,7 +1,5 @@
 """A VRRP gateway, a routed gateway and a director, with the real decisions and a fake kernel. The time is virtual."""
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Sample sessions, listings and status records."""
 
-from __future__ import annotations
-
 from rocinante.flows import Backend, FlowRecord, FlowTuple, session_flow
 from rocinante.flows.session import StatusKind, listing_flow, status_flow
 

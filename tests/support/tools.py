@@ -3,8 +3,6 @@
 All such tools are listed in `packaging/apt-test.txt`. If a tool is missing, its tests are skipped, and the reason names
 the package to install. With `CI=true` they fail instead, so that CI cannot silently lose coverage."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

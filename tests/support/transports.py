@@ -1,7 +1,5 @@
 """The settings that select a node's gRPC transport, and ways to observe which one is really in use."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from typing import Final, NamedTuple

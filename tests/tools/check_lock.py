@@ -7,8 +7,6 @@
 - Every package in requirements.lock has the same version in the other lock files.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import tomllib
@@ -25,7 +23,6 @@ LOCK_FILES: Final[dict[str, tuple[str, ...]]] = {
     "requirements-dev.lock": ("build", "dev"),
     "requirements-docs.lock": ("build", "docs"),
     "requirements-mutate.lock": ("build", "mutate"),
-    "requirements-fuzz.lock": ("build", "fuzz"),
     "requirements-molecule.lock": ("build", "molecule"),
 }
 """Maps each lock file to the dependency groups that it contains in addition to the project's dependencies."""

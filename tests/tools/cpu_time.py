@@ -3,8 +3,6 @@
 `pytest --cpu-log FILE` appends the measurements, and `python -m tests.tools.cpu_time FILE` prints the report and
 fails if the total exceeds the budget. A process that outlives its parent is missed."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import Counter

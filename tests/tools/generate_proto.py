@@ -9,8 +9,6 @@ The output of protoc is modified in three ways:
 
 With `--check`, the tool writes nothing and fails if the committed files are out of date."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -3,8 +3,6 @@
 That rule starts ansible-playbook once for each playbook and role, which takes most of the time, and no option disables
 it. `test_playbooks_pass_syntax_check` checks all playbooks in one process instead."""
 
-from __future__ import annotations
-
 import sys
 from unittest.mock import patch
 

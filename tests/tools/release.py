@@ -3,8 +3,6 @@
 Results and logs are kept in .release/. A suite that has passed at the current commit is not repeated, so an interrupted
 run continues where it stopped. The exit status is 1 if a suite failed."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

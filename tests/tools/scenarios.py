@@ -2,8 +2,6 @@
 
 All others run in the release gate. The files start in this order, so the longest come first."""
 
-from __future__ import annotations
-
 from typing import Final
 
 SCENARIOS: Final = {

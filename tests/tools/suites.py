@@ -2,8 +2,6 @@
 
 The workflow runs this module before any package is installed, so it imports only the standard library."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -1,7 +1,5 @@
 """Tests that the lock file check detects each kind of problem."""
 
-from __future__ import annotations
-
 import pytest
 from packaging.requirements import Requirement
 

@@ -1,7 +1,5 @@
 """Tests that the report of a failed test has the logs of its child processes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests the measurement of the tests' CPU time."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Builds a small manual with the project's mkdocs.yml."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

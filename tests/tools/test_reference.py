@@ -3,8 +3,6 @@
 `make verify` checks that the pages are up to date, and tests/integration/rest/test_real_node.py compares the metrics of
 a running node."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the table of suites, and the runners .ci/run and .ci/release."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

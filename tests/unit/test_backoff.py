@@ -1,7 +1,5 @@
 """Tests of `Backoff`."""
 
-from __future__ import annotations
-
 from random import Random
 
 from rocinante.backoff import Backoff

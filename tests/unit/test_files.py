@@ -1,7 +1,5 @@
 """Tests of `write_file_atomically`."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

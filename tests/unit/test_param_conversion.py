@@ -1,7 +1,5 @@
 """Compares the CLI's fast conversion of parameters with Typer's own."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -5,8 +5,6 @@ texts as facts: `facts_summary` from inventory.yml, `facts_down` from the facts 
 `facts_access` from any task. It also repeats each message of a `debug` task that begins with `WARNING:`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The action `rocinante.cluster.secrets`. plugins/modules/secrets.py documents it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Documents the options with which the modules reach the cluster."""
 
-from __future__ import annotations
-
 
 class ModuleDocFragment:
     DOCUMENTATION = r"""

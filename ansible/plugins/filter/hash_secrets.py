@@ -1,7 +1,5 @@
 """The filter `rocinante.cluster.hash_secrets`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ..plugin_utils.access import hash_secrets

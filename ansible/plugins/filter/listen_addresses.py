@@ -1,7 +1,5 @@
 """The filter `rocinante.cluster.listen_addresses`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ..plugin_utils.services_file import list_listen_addresses, parse_services

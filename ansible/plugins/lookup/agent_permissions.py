@@ -1,7 +1,5 @@
 """The lookup `rocinante.cluster.agent_permissions`."""
 
-from __future__ import annotations
-
 from collections import UserDict
 from collections.abc import Mapping
 from typing import Any

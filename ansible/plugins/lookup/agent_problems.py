@@ -1,7 +1,5 @@
 """The lookup `rocinante.cluster.agent_problems`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import partial

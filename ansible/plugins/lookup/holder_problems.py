@@ -1,7 +1,5 @@
 """The lookup `rocinante.cluster.holder_problems`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from ipaddress import ip_interface

@@ -1,7 +1,5 @@
 """The lookup `rocinante.cluster.services`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The lookup `rocinante.cluster.unlisted_agents`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any, Final

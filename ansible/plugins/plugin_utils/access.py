@@ -2,8 +2,6 @@
 
 The control machine has no Rocinante package, so the hash and the permission rule repeat those of the nodes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping
 from hashlib import blake2b, blake2s

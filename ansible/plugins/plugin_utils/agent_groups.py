@@ -1,7 +1,5 @@
 """The inventory groups of the agents."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Final
 

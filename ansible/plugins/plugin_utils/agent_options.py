@@ -1,7 +1,5 @@
 """Reads the options of an agent's host from the inventory, and derives the permissions that its agents need."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import suppress

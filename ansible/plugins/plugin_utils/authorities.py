@@ -3,8 +3,6 @@
 A node issues its own certificate from the cluster secret, if that has the key of the current CA. Otherwise it needs
 certificate files: those from the operator's CA, or those that release 0.10 has installed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Final

@@ -2,8 +2,6 @@
 
 It uses the `openssl` command, and `cryptography`, which ansible-core depends on."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import secrets

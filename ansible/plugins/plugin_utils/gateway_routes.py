@@ -1,7 +1,5 @@
 """Checks the return addresses and BGP settings of an inventory. These faults would show only at a failover."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_address, ip_network
 from typing import Any, Final, NamedTuple

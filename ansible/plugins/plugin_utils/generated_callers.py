@@ -1,7 +1,5 @@
 """Derives from the inventory which callers the collection generates, and which hosts use them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """A node's security settings in the inventory, and the files that its host has reported."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence

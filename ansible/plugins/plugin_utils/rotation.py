@@ -7,8 +7,6 @@
 Each step raises the generation, so the node with the highest one has the cluster's value. It is safe to complete a step
 that has reached only some nodes, and every run does."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from enum import IntEnum

@@ -2,8 +2,6 @@
 
 modules/secrets.py describes the steps and the result."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Sequence
 from typing import Any, Final

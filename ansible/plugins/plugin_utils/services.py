@@ -1,8 +1,6 @@
 """Converts the services of an inventory to a services file. Only the groups are resolved here: the installed program
 validates everything else."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Finds and reads a services file on the control machine."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from ipaddress import ip_address

@@ -4,8 +4,6 @@ Without that variable, the collection generates the node token, and a caller for
 previous token and services until its own turn in a run. A caller therefore keeps its permissions until the last agent
 has been updated, and its previous tokens until the end of a rotation."""
 
-from __future__ import annotations
-
 import difflib
 import secrets
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Reads inventory variables as built-in types, in the same way with every supported release of ansible-core."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 
@@ -34,7 +32,7 @@ def read_variable(variables: Mapping[str, Any], name: str, default: object = Non
         return default
     try:
         value = to_plain(variables[name])
-    except (AnsibleUndefinedVariable, UndefinedError):
+    except AnsibleUndefinedVariable, UndefinedError:
         raise UndefinedValue(name) from None
     if "{{" in str(value):  # before ansible-core 2.19, such a template is returned as it is
         raise UndefinedValue(name)

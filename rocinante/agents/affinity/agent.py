@@ -5,8 +5,6 @@ One event loop serves the requests and checks the backends. The client's threads
 Requests wait while no agent runs, so a restart does as little as possible in that interval. The old process sends its
 last writes before it stops serving. The new one serves from the saved state before it has loaded anything."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -3,8 +3,6 @@
 A proxy asks for a backend once per UDP session, and the client cannot notice that nobody listens. The agent has no
 privilege to close the proxy's sockets. Each active session therefore waits for a decision with a long poll."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final

@@ -3,8 +3,6 @@
 Browsers send Sec-Fetch-* only to HTTPS sites and to the local host. A proxy that was configured by hand may not pass
 them on, so any header can be missing."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from functools import lru_cache

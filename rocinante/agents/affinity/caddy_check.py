@@ -1,7 +1,5 @@
 """Finds the parts of a Caddy site that do not work with the generated snippets."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -33,7 +31,7 @@ def check_site(stream: IO[bytes], services: Mapping[str, ServiceConfig]) -> list
         problems = [problem for server in servers for problem in _check_server(server)]
         routes = {"routes": [route for server in servers for route in server.get("routes", ())]}
         problems += _find_outdated(routes, services)
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError:
         raise ConfigError(["--caddy: expected the output of a successful `caddy adapt`, with a site"]) from None
     if not problems and "rocinante" not in json.dumps(list(_list_handlers(routes, "vars"))):
         problems.append("--caddy: no site imports a snippet of Rocinante (docs/caddy.md)")

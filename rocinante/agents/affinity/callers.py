@@ -1,8 +1,6 @@
 """Identifies the agent's callers. If a proxy is in another network namespace, the agent cannot see its connections,
 and must not report zero. Otherwise its owner distinguishes them from those of other programs."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import ipaddress

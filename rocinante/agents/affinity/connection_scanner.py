@@ -1,7 +1,5 @@
 """Scans the socket table for all services together, in a thread, and no more often than its cost allows."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -1,7 +1,5 @@
 """Limits, defaults and intervals of the affinity agent. Each name includes its unit."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.backends.constants import BACKENDS_MAX

@@ -2,8 +2,6 @@
 
 The commands refuse them. The agent only logs them, because it would lose every session by refusing to start."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple

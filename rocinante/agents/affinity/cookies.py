@@ -19,8 +19,6 @@ backend share it. It is never stored: the agent replaces it with a personal cook
 A stored session always overrides the cookie. The last field has no secret: it rejects an edited cookie, unless the
 client knows the backend's address. Even then, a cookie can only name a backend of the service."""
 
-from __future__ import annotations
-
 import re
 import secrets
 import struct

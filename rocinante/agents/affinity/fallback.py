@@ -3,8 +3,6 @@
 The generated files have a fallback for an issued cookie, and say so in the query of their requests. nginx also names a
 TCP listener of its own there, which shows later whether it still runs."""
 
-from __future__ import annotations
-
 import math
 import socket
 from collections.abc import Callable, Collection

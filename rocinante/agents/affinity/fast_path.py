@@ -3,8 +3,6 @@
 It accepts the requests of all three proxies, although Caddy's contain every header of its client. Such a request takes
 a third of the general parser's time. Anything unusual is left to that parser."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

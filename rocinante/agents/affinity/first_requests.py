@@ -7,8 +7,6 @@ cookies returns, when it is full, and after `FIRST_GROUP_S`.
 A group's seed depends only on its client, the clock, and the number of the client's groups in the current period.
 Agents that each get some of the requests thus choose one backend, if they agree about that number and the load."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass
 from hashlib import blake2s

@@ -4,8 +4,6 @@ A connection holds all sessions that it may belong to (`agents/session_holds.py`
 users who have left. A held session is *idle* after one TTL without a request, when it would otherwise have expired. Of
 those 77, one is the WebSocket's, and 76 are no load."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable

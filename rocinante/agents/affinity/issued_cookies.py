@@ -13,8 +13,6 @@ The *spare* is a key, a dot and the time. It goes with as many requests as a bro
 that lack the other two. For example, a POST from another site has no cookie, so its response sets a spare with a new
 key. If the next request has `route` after all, the spare becomes a copy of that. Otherwise `route` gets its key."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from functools import lru_cache

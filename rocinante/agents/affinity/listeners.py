@@ -4,8 +4,6 @@ Under systemd, each new socket goes into the unit's file descriptor store, and t
 then wait in the socket's queue instead of being refused. Unlike a socket unit, this follows `--listen`. The sockets of
 a socket unit are inherited in the same way (sd_listen_fds(3))."""
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 import os

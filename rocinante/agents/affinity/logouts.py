@@ -7,8 +7,6 @@ of a former scope in every response, and a request does not show the scope of it
 logout only if it covers every scope in which an agent has seen the service set the cookie. For example, after logins
 with `Domain=example.com`, a deletion without a Domain ends no session."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.backends.settings import ServiceConfig

@@ -1,7 +1,5 @@
 """The metrics of the affinity agent, summed over its services. The nodes export them by service."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 

@@ -1,7 +1,5 @@
 """Finds the settings of an nginx site that do not work with the generated configuration."""
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd

@@ -1,7 +1,5 @@
 """Parses the output of `nginx -T` into one tree of directives."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 import tempfile

@@ -3,8 +3,6 @@
 nginx and Envoy build their request from a fixed list of headers, so the fingerprint is in one of them. Caddy forwards
 all headers of its client, and replaces only the target, so its fingerprint is in the query."""
 
-from __future__ import annotations
-
 import re
 from enum import StrEnum
 from typing import Final, NamedTuple

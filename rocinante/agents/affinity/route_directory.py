@@ -13,8 +13,6 @@ only resolve a link, Caddy can only match a name, and Envoy can only read a file
 The tags cover the backends of all hosts, and those that this host has removed. A proxy therefore takes any other tag in
 its own file for a newer backend. A tag that neither has gets a backend for new users, and keeps its cookie."""
 
-from __future__ import annotations
-
 import logging
 import math
 import shutil

@@ -1,7 +1,5 @@
 """Keeps the route directory (route_directory.py) current."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection

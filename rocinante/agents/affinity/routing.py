@@ -19,8 +19,6 @@ Many applications start a session for each request without a cookie. The number 
 is therefore limited. Near that limit, clients also get a route cookie, with which their next request stores the
 session."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Sequence

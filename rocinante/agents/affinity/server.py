@@ -19,8 +19,6 @@ Keys never appear in a URL, which proxies log, or in a response.
 
 A known session is served in the event loop iteration in which its request arrives."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """The operations on the sessions of one service. All of them run on the event loop."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from typing import Final

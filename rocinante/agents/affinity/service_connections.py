@@ -5,8 +5,6 @@ A clean stop saves the holds for the next process. After a crash, that process h
 that has a connection, until those connections close. Without any saved state, it also looks for connections to the
 backends of other hosts, which the previous process may have used as guests."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket
@@ -232,7 +230,7 @@ class ServiceConnections:
             try:
                 self._possible_guests = set(filter(service.config.allows_guest, await service.store.list_backends()))
                 return
-            except (Unavailable, ResourceExhausted):
+            except Unavailable, ResourceExhausted:
                 await asyncio.sleep(min(HOLD_SCAN_TTLS * service.config.ttl_s, HOLD_SCAN_INTERVAL_S_MAX))
             except RocinanteError:
                 return  # a request for a guest still reveals it

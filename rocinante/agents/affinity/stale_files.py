@@ -4,8 +4,6 @@ time as an argument. It changes no routing decision.
 The agent does not see a reload of the proxy, only its requests. A mismatch therefore ends when requests from current
 files have replaced those that showed it, or after a long time without any."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Container
 from dataclasses import dataclass

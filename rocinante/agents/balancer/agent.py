@@ -1,7 +1,5 @@
 """Adds a kernel balancer to an agent that replicates flows."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
@@ -11,7 +9,7 @@ from rocinante.agents.balancer.runner import BalancerRunner
 from rocinante.agents.control_server import ControlResponse
 from rocinante.agents.health import AgentHealth
 from rocinante.agents.metrics import AgentMetrics
-from rocinante.agents.runner import Agent, ClusterT
+from rocinante.agents.runner import Agent
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +50,7 @@ def _combine(host: AgentHealth, balancer: AgentHealth) -> AgentHealth:
     )
 
 
-class BalancingAgent(Agent[ClusterT]):
+class BalancingAgent[ClusterT](Agent[ClusterT]):
     """Runs `host` unchanged, and gives `balancer` its lifecycle. Both contribute to the readiness and the metrics."""
 
     def __init__(self, host: Agent[ClusterT], balancer: BalancerRunner) -> None:

@@ -1,7 +1,5 @@
 """Loads the services that a kernel balancer serves, and refuses the settings that only a proxy can honor."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final

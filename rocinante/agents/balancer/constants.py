@@ -1,7 +1,5 @@
 """Intervals and limits of the kernel balancer. Each name includes its unit."""
 
-from __future__ import annotations
-
 from typing import Final
 
 SYNC_TICK_S: Final = 0.1

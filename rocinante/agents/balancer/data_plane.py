@@ -1,7 +1,5 @@
 """The interface between the balancer and the kernel."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """A balancer's part in an evacuation (backends/evacuation): it follows the move, and measures its traffic meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
@@ -10,7 +8,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.balancer.traffic_meter import TrafficMeter
@@ -23,7 +21,6 @@ from rocinante.backends.view import ServiceView
 from rocinante.client.backends.publisher import HOST_CHARACTERS_MAX
 
 log = logging.getLogger(__name__)
-_T = TypeVar("_T")
 _FILE_NAME: Final = "evacuated.json"
 
 
@@ -100,5 +97,5 @@ class EvacuationParticipant:
     def close(self) -> None:
         self._executor.shutdown(wait=False)
 
-    async def _call(self, operation: Callable[[], _T]) -> _T:
+    async def _call[T](self, operation: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._executor, operation)

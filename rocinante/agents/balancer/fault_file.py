@@ -6,8 +6,6 @@ can test them at any time, and a restart moves no address.
 A VRRP instance has one address family. `control.fault` is for IPv4, and `control.fault6` for IPv6. On a host that
 serves only one family, both are for that one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

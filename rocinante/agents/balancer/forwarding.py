@@ -1,7 +1,5 @@
 """Tests whether a host may forward its clients' packets. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The interface between the balancer and the gateway or director on which it runs."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts

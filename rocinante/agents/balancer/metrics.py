@@ -1,7 +1,5 @@
 """The metrics of a kernel balancer."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 

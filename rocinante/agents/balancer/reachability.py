@@ -3,8 +3,6 @@
 Failed checks alone do not show that, because the backends may be down for all balancers. Moving the traffic would then
 not help, and withdrawing every gateway's route would end the connections that still work."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -3,8 +3,6 @@
 `decide_serving` leaves a host its traffic while moving it might not help. A planned failover needs more, so the result
 here is only reported, and never changes a route."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 from enum import Enum, auto

@@ -1,8 +1,6 @@
 """Runs the services of a kernel balancer on the thread `balancer`, so that neither they nor the data plane can delay
 the agent's replication."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -6,8 +6,6 @@ plan without it is applied at 0.1 s. The balancer confirms the drain then, and c
 While the rules lack a backend that is new or has recovered, nothing is confirmed, so that the backend is not
 reported as ready."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 
 from rocinante.backends.flow_planner import ServicePlan, ServicePlanner

@@ -18,12 +18,9 @@ decision that would need the cluster.
 
 A finding that is unknown changes nothing: it neither ends a fault, nor withdraws a host that serves."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, IntEnum, StrEnum, auto
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 
@@ -160,10 +157,10 @@ class Serving(NamedTuple):
 
     state: ServingState
     reason: str
-    routes: Routes = MappingProxyType({})
+    routes: Routes = frozendict()
     may_reset: bool = False
     """Whether the host may reset a client for whose connection it has no entry."""
-    families: Mapping[int, Serving] = MappingProxyType({})
+    families: Mapping[int, Serving] = frozendict()
     handover: str = ""
     """Why it has the fault file without a fault, or ""."""
 

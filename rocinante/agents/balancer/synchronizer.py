@@ -2,8 +2,6 @@
 
 A starting agent leaves the rules of its predecessor alone until it knows as much as that one did."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -13,7 +11,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from rocinante.agents.balancer import constants
 from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlane, DataPlaneError
@@ -25,7 +23,6 @@ from rocinante.backends.flow_planner import Plan, ServicePlan, plan_abandoned_fl
 from rocinante.flows import Backend
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 NOT_COUNTED: Final = "its flows have not been counted yet"
 _WAITING: Final = "keeping the previous rules until the cluster reports which backends are drained"
 
@@ -288,7 +285,7 @@ class DataPlaneSynchronizer:
         self.totals["errors"] += operation != "start"
         return problem
 
-    async def _call(self, operation: Callable[[], T]) -> T:
+    async def _call[T](self, operation: Callable[[], T]) -> T:
         try:
             async with asyncio.timeout(constants.OPERATION_TIMEOUT_S):
                 return await asyncio.get_running_loop().run_in_executor(self._executor, operation)

@@ -1,7 +1,5 @@
 """The interface through which a balancer measures its traffic during an evacuation."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol
 

@@ -1,8 +1,6 @@
 """Tracks the IP addresses of this host's interfaces through rtnetlink. The agent uses them to recognize connections
 that terminate locally and to detect whether the host holds a virtual address."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import time

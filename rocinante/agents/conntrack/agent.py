@@ -5,8 +5,6 @@ Each loop iteration waits for conntrack events, address changes, table dump data
 loop never blocks on the cluster, and traffic never blocks on the agent. Writes run on the client's threads, and the
 `flow-watch` thread watches the cluster (`flow_watcher.py`). The replication logic begins in `gateway.py`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

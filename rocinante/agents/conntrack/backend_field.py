@@ -3,8 +3,6 @@
 The backend of an open connection with DNAT is the source of its reply tuple. It is stored for queries such as
 `flow cut --backend`, and says nothing new to a gateway. The rest of the agent never sees the field."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.agents.conntrack.entry import ICMP_ECHO_TYPES, PROTOCOL_OFFSET

@@ -1,8 +1,6 @@
 """Exchanges a gateway's flows with the cluster: writes the dirty ones, applies the changes of other gateways, and knows
 whether both work."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rocinante.agents.conntrack import constants

@@ -5,8 +5,6 @@ The rest of the agent is unaware of groups. Written records get the group's zone
 zone, and the flows of other groups are hidden. A gateway without a group sees all zones except those reserved for
 groups."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import replace

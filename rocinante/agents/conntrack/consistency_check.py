@@ -3,8 +3,6 @@
 The agent's own bookkeeping cannot reveal deleted records, data loss in a datacenter, or a bug. The audit therefore
 looks up a sample of flows in the cluster and rewrites the records that differ."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future

@@ -5,8 +5,6 @@ before the record's deadline. A copy with a short timeout therefore lasts for on
 end of the flow arrives. The agent sets no more than the kernel's default at once, which would look like a timeout
 policy, so the scans extend it."""
 
-from __future__ import annotations
-
 from operator import gt
 
 from rocinante.agents.conntrack import constants
@@ -104,7 +102,7 @@ class Copies:
         if flow.is_in_flight or (self._traffic.role.is_standby and flow.written_ms < 0):
             return False
         has_lost_seqadj = flow.written_ms >= 0 and has_newer_seqadj(flow.value, value)
-        has_lost_counts = any(map(gt, get_counters(flow.value), get_counters(value)))
+        has_lost_counts = any(map(gt, get_counters(flow.value), get_counters(value), strict=False))
         return has_lost_seqadj or (has_lost_counts and flow.packet_ms != NEVER)
 
     # --- timeouts

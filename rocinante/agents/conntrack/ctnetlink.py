@@ -3,8 +3,6 @@
 Each of the three uses its own socket, so that a long dump neither delays events nor gets mixed with installation
 errors."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import socket

@@ -3,8 +3,6 @@
 On a busy gateway, nearly all entries are in TIME_WAIT. Once one of them has been decoded, a regular expression skips
 the others that have its layout."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

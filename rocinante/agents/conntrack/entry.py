@@ -1,8 +1,6 @@
 """Conntrack entries and their decoding from ctnetlink messages (linux/netfilter/nfnetlink_conntrack.h). Performs no
 I/O."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from enum import IntFlag

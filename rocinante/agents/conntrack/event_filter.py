@@ -7,8 +7,6 @@
 | the expiry of an entry in TIME_WAIT | its record expires too, and a scan then removes the flow (local_flows.py) |
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

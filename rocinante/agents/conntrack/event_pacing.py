@@ -3,8 +3,6 @@
 Waking up and writing a batch cost far more than one event. The pause grows with the rate of events, so a lone
 connection is still shared at once."""
 
-from __future__ import annotations
-
 import math
 
 from rocinante.agents.conntrack import constants

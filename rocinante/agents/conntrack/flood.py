@@ -4,8 +4,6 @@ time as an argument.
 The kernel protects those from eviction too: TCP connections after their handshake, and UDP flows that continue after a
 response. Sharing a flood would delay their renewals, and fill the tables of all other gateways."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

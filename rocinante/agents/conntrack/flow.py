@@ -1,7 +1,5 @@
 """Per-connection replication state and connection counters of the conntrack agent. Performs no I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

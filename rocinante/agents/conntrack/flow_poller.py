@@ -3,8 +3,6 @@
 Their packets cause no event, and their copies last for only one short timeout. The interval between scans grows with
 the table, and a flood of events slows a scan down. A round of lookups depends on neither."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from itertools import islice

@@ -11,8 +11,6 @@ An entry can be removed while its connection is alive, so **a copy has no author
 
 The other gateways let their entries of an ended record expire (orphans.py), and delete those of a cut one at once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from rocinante.agents.conntrack.constants import CLOCK_TOLERANCE_MS, ENDED_FLOWS_MAX, UNACKNOWLEDGED_TIMEOUT_S

@@ -1,7 +1,5 @@
 """The flows that the local kernel has an entry for, and all by which they are judged. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 

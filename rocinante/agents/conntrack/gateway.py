@@ -4,8 +4,6 @@ role, and reports their state.
 `ConntrackAgent` (agent.py) supplies the real kernel, clocks and cluster. Simulations run the same code with their
 own."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from math import inf

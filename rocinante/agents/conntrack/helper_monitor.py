@@ -8,8 +8,6 @@ connection hangs. The agent therefore looks up the entries that have a NAT helpe
   the connection before it rewrites the packet, so the lookup is repeated in the next round;
 - in turns, a limited number per round, for the rewrites that announce nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from math import inf

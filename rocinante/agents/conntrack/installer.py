@@ -8,8 +8,6 @@ and would block the connection, so the agent disables window checks for it (libe
 When another gateway reports the end of a connection, the local entry is kept with a short timeout. If packets still
 arrive, the next one restores the long timeout. The entry of a connection that was cut is deleted."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterable, Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """The interface between replication and the balancer on the same gateway (agents/gateway)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence, Set
 from operator import attrgetter
 from typing import Final, Protocol

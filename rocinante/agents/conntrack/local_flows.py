@@ -4,8 +4,6 @@ Performs no I/O.
 A flow is written when it starts, when its state, mark or NAT mapping changes, and when its client has moved to this
 gateway. While it has packets, it is also renewed several times per timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -8,8 +8,6 @@ offsets, so the tree is walked only once per layout. Further messages with that 
 of all headers and one `struct.unpack`. Encoding is the reverse: the values are packed and the headers are overlaid on
 them."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Mapping, Sequence
 from operator import itemgetter

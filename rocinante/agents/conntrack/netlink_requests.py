@@ -4,8 +4,6 @@ Entries from another gateway are created with TCP window checks disabled (libera
 current sequence numbers are unknown. The first packets establish new windows. Zone 0 is omitted from messages, because
 a kernel without zone support rejects any message that has a zone."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from functools import cache

@@ -7,8 +7,6 @@ A connection that has closed before the agent reads its first event is ignored, 
 record. It is written only to replace the record of an earlier connection, or if another gateway may have a part of it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.agents.conntrack.constants import DEADLINE_TOLERANCE_MS, ENDED_FLOW_TIMEOUT_S, TIMEOUT_RESOLUTION_MS

@@ -3,8 +3,6 @@
 An event begins with the attributes that identify its entry, followed by the status, the timeout, the TCP state and the
 mark. Other attributes, such as a sequence number adjustment, appear only when they change."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from typing import Final

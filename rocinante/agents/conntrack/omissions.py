@@ -1,8 +1,6 @@
 """Finds the connections that a gateway's scope leaves out, so that `failover status` counts them as lost. Performs no
 I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from enum import Enum, auto
 

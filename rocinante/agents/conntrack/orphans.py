@@ -3,8 +3,6 @@
 The gateway that may carry the flow writes the record again. Any other waits for two scans, in which that record can
 arrive or its own counters can advance, and then lets the entry expire."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ committed when the watch delivers its record, which the other gateways receive a
 is not sufficient, because it may not have reached every gateway and its write may fail. While the cluster is
 unavailable, all packets pass."""
 
-from __future__ import annotations
-
 import errno
 import struct
 from collections.abc import Callable, Iterable, Iterator
@@ -117,7 +115,7 @@ def parse_packet_tuple(prefix: bytes) -> ConntrackEntry | None:
             prefix
         )
         source_port, destination_port = _PORTS.unpack_from(prefix, ports_offset)
-    except (MalformedPacket, struct.error, LookupError):
+    except MalformedPacket, struct.error, LookupError:
         return None
     if fragment_offset or protocol not in _PORT_PROTOCOLS:
         return None

@@ -3,8 +3,6 @@
 uvloop stops polling a socket forever once that has an error, and a netlink socket reports lost messages as one. The
 loop therefore polls only an epoll descriptor, which has no errors of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 from collections.abc import Callable, Iterable

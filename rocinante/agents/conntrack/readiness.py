@@ -3,8 +3,6 @@
 keepalived's `/ready` and `/replicated`, the agent's health, the takeover facts in its reports, and the permission to
 reset a client without an entry all come from `ReplicationFacts`. A problem is its text, and None means no problem."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from rocinante.agents.backlog import OVERLOADED

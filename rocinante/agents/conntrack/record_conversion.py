@@ -9,11 +9,9 @@ than decoding and encoding together. The few entries that have extension fields 
 variable layout. Equivalent records can have different layouts, so always compare records with the functions in this
 module, never bytewise."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from rocinante.agents.conntrack.backend_field import add_backend
 from rocinante.agents.conntrack.entry import (
@@ -147,7 +145,9 @@ def inherit_omitted_fields(value: bytes, previous: bytes) -> bytes:
         value = with_state(value, state)
     if not previous or (previous[_COUNTERS_SLICE] == _ZERO_COUNTERS and len(previous) <= WIDE_BYTES):
         return value
-    value = replace_counters(value, map(max, _COUNTERS.unpack_from(value, 24), _COUNTERS.unpack_from(previous, 24)))
+    value = replace_counters(
+        value, map(max, _COUNTERS.unpack_from(value, 24), _COUNTERS.unpack_from(previous, 24), strict=False)
+    )
     return inherit_extension_fields(value, previous)
 
 
@@ -350,9 +350,6 @@ def get_batch_kind(key: bytes, value: bytes) -> BatchKind:
     return BatchKind.V6 if len(value) == WIDE_BYTES and len(key) == KEY_V6.size else BatchKind.VARIABLE
 
 
-RecordT = TypeVar("RecordT", bound="_HasFlowKeyValue")
-
-
 class _HasFlowKeyValue(Protocol):
     """Any object with a record key and value, such as a `LocalFlow`."""
 
@@ -360,7 +357,7 @@ class _HasFlowKeyValue(Protocol):
     value: bytes
 
 
-def encode_batches(flows: Iterable[RecordT]) -> Iterator[tuple[list[RecordT], bytes]]:
+def encode_batches[RecordT: _HasFlowKeyValue](flows: Iterable[RecordT]) -> Iterator[tuple[list[RecordT], bytes]]:
     """Groups flows by record format (`BatchKind`), and yields each group with its encoded batch, in which the records
     name their backend."""
     flows_by_kind: dict[BatchKind, list[RecordT]] = {}
@@ -426,7 +423,7 @@ def has_newer_seqadj(value: bytes, other: bytes) -> bool:
     other_seqadj = read_extensions(other).get(ExtensionKind.SEQ_ADJUST)
     if other_seqadj is None:
         return True
-    return any(map(_is_later_adjustment, _SEQADJ.iter_unpack(seqadj), _SEQADJ.iter_unpack(other_seqadj)))
+    return any(map(_is_later_adjustment, _SEQADJ.iter_unpack(seqadj), _SEQADJ.iter_unpack(other_seqadj), strict=False))
 
 
 def _is_later_adjustment(adjustment: tuple[int, ...], other: tuple[int, ...]) -> bool:

@@ -8,8 +8,6 @@ Uncommitted records are used only for unknown flows. Such a flow counts as remot
 arrives. If none arrives in time, the write has failed and the flow is removed, because no watch event would ever remove
 it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import filterfalse, islice, takewhile
 from typing import Final

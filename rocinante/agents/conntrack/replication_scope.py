@@ -6,8 +6,6 @@ them. This depends on which virtual addresses the host holds, and on which of it
 The operator need not list every address that moves, so another address counts as *static* only if the host had it well
 before the virtual addresses, or has it without them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf

@@ -1,8 +1,6 @@
 """Changes a gateway's role (roles.py) when its virtual addresses move or on a command, and starts the installs
 that the new role needs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rocinante.agents.conntrack.installer import FlowInstaller

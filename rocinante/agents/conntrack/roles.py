@@ -1,8 +1,6 @@
 """The roles of a gateway, and what each role may do with replicated connections (replication_scope.py). Performs no
 I/O."""
 
-from __future__ import annotations
-
 from enum import Enum, StrEnum
 from functools import cached_property
 

@@ -4,8 +4,6 @@ Connections can end while no agent is running, which leaves their flows in the c
 connection has ended only if the kernel had all flows before, so the file records whether it did. The file also
 identifies the conntrack table, because every boot and every network namespace has its own."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from dataclasses import asdict, dataclass
@@ -83,7 +81,7 @@ class SavedStateStore:
                 home=str(data.get("home", "")),
             )
             return state if data["table"] == self._table_id else None
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return None
 
     def save(self, state: ConntrackSavedState) -> None:

@@ -1,8 +1,6 @@
 """Decides how promptly a gateway shares its new flows: in batches (event_pacing.py), after `--sync-delay`
 (sync_delay.py), or only once they are assured (flood.py). Performs no I/O, and takes the time as an argument."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

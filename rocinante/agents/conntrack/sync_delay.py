@@ -4,8 +4,6 @@ A *stream* is a TCP connection, or a flow that the kernel has marked as assured.
 open. Any other flow may be a single exchange, so it needs a packet after the delay. A *delayed* flow is tracked like
 any other, and only its first write waits. One that closes in that time is forgotten."""
 
-from __future__ import annotations
-
 from heapq import heappop, heappush
 
 from rocinante.agents.conntrack.entry import ASSURED, PROTOCOL_OFFSET, TCP

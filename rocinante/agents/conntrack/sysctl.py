@@ -4,8 +4,6 @@ Each warning includes a remedy. Settings are checked at startup, and rejected en
 they occur. A warning is logged once, and again only after the problem has been absent for some time. The counters are
 in `metrics.py`."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Mapping, Sequence
@@ -54,7 +52,7 @@ class KernelTimeouts:
             return
         self.defaults_s[:], unknown_s = defaults_s, UNKNOWN_TIMEOUTS[0]
         previous = [0 if longest_s == unknown_s else longest_s for longest_s in self.longest_s]
-        self.longest_s[:] = map(max, previous, self.defaults_s)
+        self.longest_s[:] = map(max, previous, self.defaults_s, strict=False)
 
 
 _WARNING_RESET_S: Final = 60.0

@@ -3,8 +3,6 @@
 A scan finds the changes for which the kernel sends no event, such as a timeout that a packet has extended. All but the
 first skip the closed connections (dump_decoder.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Final

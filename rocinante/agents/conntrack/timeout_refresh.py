@@ -4,8 +4,6 @@ The kernel applies a timeout policy (`ct timeout` in nftables) only to new conne
 netlink. The next packet resets such an entry to the default timeout, so a connection with longer idle periods would be
 lost. The agent therefore checks these entries several times per default timeout and restores the policy timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final

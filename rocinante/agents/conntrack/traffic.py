@@ -11,8 +11,6 @@ idle flows may have moved with it, and count as unknown until their next packet.
 An entry has no counters if it is older than the sysctl, and a flowtable advances them only with its `counter` flag.
 Such a flow is renewed if its entry outlasts its record."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from operator import attrgetter
 from typing import Final
@@ -144,7 +142,7 @@ class TrafficObserver:
             self._moved_ms = self._table.now_ms
         parts = zip(recorded, known, flow.counters, flow.base_counters, strict=True)
         flow.base_counters = tuple(total - own if total > old else base for total, old, own, base in parts)
-        flow.value = replace_counters(flow.value, map(max, known, recorded))
+        flow.value = replace_counters(flow.value, map(max, known, recorded, strict=False))
 
     def estimate_packet_ms(self, entry: ConntrackEntry) -> int:
         """Returns the time of the packet that has set the entry's timeout. It is up to a second too early, because the

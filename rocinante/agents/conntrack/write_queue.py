@@ -2,8 +2,6 @@
 
 Changes are coalesced, so only the latest state of a flow is written."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 

@@ -1,7 +1,5 @@
 """The conntrack agent with `--services`, which also provides the data plane for `agents/balancer`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,8 +1,6 @@
 """Stores a gateway's decision in the file `control.routes`, for announcer.py and for the next agent process. The file
 outlives the agent, but not a boot."""
 
-from __future__ import annotations
-
 import ipaddress
 import math
 from collections.abc import Mapping

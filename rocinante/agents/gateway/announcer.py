@@ -3,8 +3,6 @@
 This is a process of its own, because the routes must also change if the agent stays away, or if the rules disappear
 during its absence. No packet uses the table. Its routes remain when this process stops."""
 
-from __future__ import annotations
-
 import json
 import math
 import subprocess

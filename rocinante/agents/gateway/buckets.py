@@ -4,8 +4,6 @@ The assignment is weighted rendezvous hashing. It depends only on the backends a
 without the cluster, and a change moves only buckets to or from the backend that changed. Gateways of different releases
 must agree too, so neither the constants nor the result may ever change."""
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Limits and intervals of a balancing gateway. Each name includes its unit."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.limits import MIB

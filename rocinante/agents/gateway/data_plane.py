@@ -7,14 +7,12 @@ and can miss events. Unless a drain waits for the count of a large table, the re
 A cut deletes this gateway's entries, and the replication logic decides whether other gateways learn of that
 (agents/conntrack/flow_removals.py)."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from itertools import chain, islice
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError
 from rocinante.agents.conntrack.entry import SEEN_REPLY, TCP, ConntrackEntry
@@ -36,7 +34,6 @@ from rocinante.backends.settings import Frontend, ServiceConfig
 from rocinante.flows import Backend, TcpState
 from rocinante.flows.record import CLOSED_STATES
 
-T = TypeVar("T")
 _NO_CLIENT_STATES: Final = {TcpState.TIME_WAIT, *HALF_OPEN_STATES}
 """The client has closed, or will repeat its SYN. CLOSE can also be a NAT's response to another gateway's probe."""
 
@@ -303,7 +300,7 @@ def _decode_connection(key: bytes) -> tuple[object, ...]:
     return source[:-4], destination[:-4], int.from_bytes(source[-4:-2]), int.from_bytes(destination[-4:-2])
 
 
-def _identify_backends(by_route: Mapping[Route, T], plan: Plan, served: _Served) -> Iterator[tuple[str, Backend, T]]:
+def _identify_backends[T](by_route: Mapping[Route, T], plan: Plan, served: _Served) -> Iterator[tuple[str, Backend, T]]:
     for (protocol, address, port, target_address, target_port), value in by_route.items():
         target = Backend(target_address, target_port)
         if (owner := served.get(EntryFilter(protocol, address, port))) and target != Backend(address, port):

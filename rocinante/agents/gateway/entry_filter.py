@@ -2,8 +2,6 @@
 
 The kernel's filter never gets an IPv6 address, because many kernels invert that comparison."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,8 +1,6 @@
 """Counts the conntrack entries of a gateway's frontends, from a dump of its own or from the replication's scan.
 Performs no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Set
 from math import inf

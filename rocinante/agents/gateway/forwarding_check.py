@@ -12,8 +12,6 @@ whose connections have been answered, here or at another gateway. A scanner is n
 A gateway with this fault gets no packets that could show its repair. It therefore tries again when the firewall or the
 forwarding settings have changed."""
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 from itertools import islice

@@ -1,8 +1,6 @@
 """Collects a gateway's facts for `decide_serving` and `decide_readiness`, and publishes the resulting routes.
 Performs no I/O of its own, and takes the time as an argument."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

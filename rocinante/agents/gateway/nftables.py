@@ -1,7 +1,5 @@
 """Maintains the gateway's nftables table with the `nft` program, and detects changes by others over netlink."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os
@@ -88,7 +86,7 @@ class NftablesTable:
                     self._close_events()
             except BlockingIOError:
                 return True
-            except (OSError, netlink.MalformedMessage):  # a lost event may have concerned the table
+            except OSError, netlink.MalformedMessage:  # a lost event may have concerned the table
                 self._close_events()
         return False
 

@@ -1,8 +1,6 @@
 """Queries and changes nftables over netlink (linux/netfilter/nf_tables.h), where the `nft` program is too slow or
 cannot do the job. All tables are of the family `inet`."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Finds what a host lacks to balance its services. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 

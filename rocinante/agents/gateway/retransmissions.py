@@ -3,8 +3,6 @@
 TCP doubles its pause after each retransmission, so most windows have none from a stalled connection. It therefore
 counts until it makes progress, or until its next retransmission is overdue."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 from typing import Final
 

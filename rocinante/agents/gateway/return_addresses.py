@@ -1,7 +1,5 @@
 """Remembers the return addresses of the other gateways, which the cluster has from their reports."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Container, Iterable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Health checks come from the host's own address, so they pass without that route. A test contacts a backend from both
 addresses. It fails if only the host's own gets a response, and so says nothing about a backend that is down."""
 
-from __future__ import annotations
-
 import errno
 import select
 import socket

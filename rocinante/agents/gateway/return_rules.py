@@ -6,8 +6,6 @@ other gateway, so its responses always reach one that has its entry.
 A gateway can also be on the path between another gateway and a backend. Such *transit* packets pass untracked: a
 request is already translated and so matches no entry, and a response may precede the copy of its entry."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Looks up routes over rtnetlink, and the switches for forwarding, without sending a packet."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import sys

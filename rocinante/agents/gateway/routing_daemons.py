@@ -1,8 +1,6 @@
 """Reads whether the host's BGP daemon and `announce` can work, from their sockets and interfaces. Needs no
 privileges."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Iterable, Iterator

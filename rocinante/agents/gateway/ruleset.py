@@ -16,8 +16,6 @@
 A stray packet for a frontend is dropped, because a takeover may be about to install its connection, and the host would
 respond with a reset. Only the packets of a connection that was cut get a reset."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple

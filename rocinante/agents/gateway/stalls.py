@@ -9,8 +9,6 @@ another gateway. The rules therefore sample the segments (ruleset.py) of two kin
 
 The decision needs a segment that has just arrived, so a client that has found a working path is never reset."""
 
-from __future__ import annotations
-
 import math
 import socket
 import struct

@@ -13,8 +13,6 @@ the last of them has caused a reset, the rules refuse further repetitions.
 
 Never probe a connection that may be alive: the reset of such a NAT would close its entries."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import threading

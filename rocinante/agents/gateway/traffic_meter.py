@@ -15,8 +15,6 @@ firewalls. They record each direction of a connection in these sets. Most elemen
 
 Conntrack's counters cannot replace this, because they also count retransmissions and the packets that are dropped."""
 
-from __future__ import annotations
-
 import socket
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence

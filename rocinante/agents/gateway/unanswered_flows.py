@@ -6,8 +6,6 @@ of its client has passed this gateway, and nothing has come back. A copy has no 
 
 If a UDP flow's responses pass through another gateway, that one writes its record, whose counters then show them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Set
 from dataclasses import dataclass

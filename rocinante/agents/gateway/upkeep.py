@@ -1,8 +1,6 @@
 """The periodic work of a balancing gateway that waits for the cluster or for backends: learning the return addresses,
 testing its own, and finding stalled connections. Performs no I/O of its own, and takes the time as an argument."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Runs upkeep.py on the thread `gateway-upkeep`, with the real cluster and kernel."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -25,6 +25,4 @@ restart.
 HAProxy *pushes* its own updates to the agent, and the agent sends it the updates of other load balancers (HAProxy's
 source code calls this "teaching"). In a *full resync*, one side requests all entries of the other side."""
 
-from __future__ import annotations
-
 __all__: list[str] = []

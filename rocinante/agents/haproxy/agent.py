@@ -1,8 +1,6 @@
 """Options and lifecycle of the HAProxy agent, which `agents/runner.py` runs. One event loop serves the HAProxy
 connections and the control sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace

@@ -6,8 +6,6 @@
 HAProxy keeps a server's state if the connection closes without a response, which it does until the states are loaded.
 Responses consist of fixed words only, because HAProxy would execute others, such as `maxconn:1`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re
@@ -103,7 +101,7 @@ class AgentCheckServer:
                     response = self._respond(peer[0], line.decode("latin-1").strip())
                     self.sockets.callers.add(identify_caller(writer.get_extra_info("socket")))
                     writer.write(response)
-            except (TimeoutError, asyncio.LimitOverrunError):
+            except TimeoutError, asyncio.LimitOverrunError:
                 self._log.warn("ignoring an agent check without a complete line: agent-send must end with \\n")
             except InvalidArgument as error:
                 self._log.warn(f"ignoring the agent check {line!r}: {error}")
@@ -307,6 +305,6 @@ def _load_servers(state_store: AgentStateStorage | None) -> dict[str, SavedServe
                 (HaproxyServer(str(peer), str(_parse_backend(address)), str(names), *map(bool, flags)), bool(has_state))
                 for (peer, address, names, *flags), has_state in items
             ]
-    except (InvalidArgument, ValueError, TypeError, AttributeError):
+    except InvalidArgument, ValueError, TypeError, AttributeError:
         return {}
     return saved

@@ -12,8 +12,6 @@ Performs no I/O, and reads no clock.
 weight from the admin socket, so they only end a state that an agent has set. They are repeated, because a response can
 be lost. `drain` lifts `disabled` too, which only the weights avoid."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping

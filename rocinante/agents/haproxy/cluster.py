@@ -2,8 +2,6 @@
 
 `ClientStickTableCluster` implements it with the client library, on its own threads."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Limits, timeouts and intervals of the HAProxy agent. Each name includes its unit."""
 
-from __future__ import annotations
-
 from typing import Final
 
 DEFAULT_LISTEN_ADDRESS: Final = "127.0.0.1:35010"

@@ -7,8 +7,6 @@ On a peer connection, HAProxy sends a server name once and then refers to it by 
 ID [| varint length | name]`. The cluster stores the name itself: `varint length | name`. `update_codec.py` translates
 this field with `ServerNameDecoder` in data received from HAProxy, and with `ServerNameEncoder` in data sent to it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cache
 from typing import Final, NamedTuple

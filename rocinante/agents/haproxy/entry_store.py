@@ -6,8 +6,6 @@ All integers are big-endian, and keys and data are padded with zeros. A cleared 
 The deadline is the last time at which the entry is kept, plus 1 ms, and so also gives the time of its write.
 `update_codec.encode_updates` reads slots in this layout."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Metrics of the HAProxy agent, and a logger that reports each distinct warning only once."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 from typing import Annotated, ClassVar, Final

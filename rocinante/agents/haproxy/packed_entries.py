@@ -3,8 +3,6 @@
 A few entries are held in a dict. Many are held in flat buffers, because most pass from HAProxy to the cluster without
 being examined one by one, and creating their Python objects would cost more than everything else."""
 
-from __future__ import annotations
-
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from functools import cached_property
 from typing import NamedTuple

@@ -17,8 +17,6 @@ Containers that use the host's network also share a location. The *route ID* dis
 of the name that the HAProxy uses for the agent and a hash that identifies that agent. A HAProxy uses a different name
 for each of its agents, so the same name at different agents implies different HAProxy instances."""
 
-from __future__ import annotations
-
 import socket
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

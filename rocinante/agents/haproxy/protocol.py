@@ -5,8 +5,6 @@ use the encoding in `rocinante.stick_tables`.
 
 A single read can contain thousands of updates, so `update_codec.py` decodes consecutive ones in one call."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum

@@ -9,8 +9,6 @@ a server's name means.
 A renewal is a write, and would undo a move that has not arrived yet. It therefore waits for the next message from each
 linked datacenter. If one is silent or lags, entries are renewed only in this agent's HAProxy."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -3,8 +3,6 @@ cluster's changes to the others.
 
 Runs on the agent's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
@@ -527,7 +525,7 @@ def _load_saved_acks(state_store: AgentStateStorage | None, host: str) -> SavedA
             writer.removesuffix(old_suffix) + f" {host}" if writer.endswith(old_suffix) else writer: acked_updates
             for writer, acked_updates in acks.items()
         }
-    except (KeyError, ValueError, TypeError, AttributeError):
+    except KeyError, ValueError, TypeError, AttributeError:
         return {}
 
 

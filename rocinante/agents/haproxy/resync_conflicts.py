@@ -29,8 +29,6 @@ A HAProxy that kept running while no agent served it is not considered unsynchro
 load balancers' writes from that period and pushes some of its older entries again. These are ignored as well (see
 `find_stale_keys`)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Mapping, Set
 from typing import Final

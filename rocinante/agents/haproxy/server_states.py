@@ -4,8 +4,6 @@ agent check.
 A line of that file also sets the server's port, which would override a change in haproxy.cfg. Only servers that are
 named after their address therefore get one. So that a weight needs no line either, `agent-send` must lack `weight`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Follows one service on behalf of HAProxy, and reports on it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Container
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Handles the peers protocol connection of one HAProxy: handshake, heartbeats, updates and full resyncs."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -9,8 +9,6 @@ The agent acknowledges the second-to-last update of a table and then sends `RESY
 makes HAProxy push the last update again. Doing so for tables that are `_TABLE_STRIDE` apart makes HAProxy's scan reach
 all tables."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

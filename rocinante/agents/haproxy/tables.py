@@ -1,8 +1,6 @@
 """The agent's replicas of the cluster's stick tables, from which it updates each HAProxy, and the tables that sum
 counters across load balancers. Performs no I/O."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from functools import cache

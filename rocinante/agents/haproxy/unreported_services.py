@@ -3,8 +3,6 @@
 HAProxy serves that service, so drains must wait for it. The agent therefore registers as one of its balancers, which
 `sticks: write` allows. It does not unregister when it stops, because HAProxy continues."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -5,8 +5,6 @@
 The type says whether the update has an ID and a TTL. A string key is preceded by its length. The data is a sequence of
 varints, of which one may be the length of a server field that follows it (`entry_codec.py`)."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 

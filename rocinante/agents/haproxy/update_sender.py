@@ -12,8 +12,6 @@ Some entries are sent before they are committed (see `build_uncommitted_frames`)
 if the HAProxy is certain to still have them, which is the case if it has neither received nor pushed another state of
 the entry since."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field

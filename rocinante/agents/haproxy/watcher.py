@@ -14,8 +14,6 @@ agent waits for the commit in these cases:
 A write may never commit because its agent and its HAProxy have died. After `COMMIT_TIMEOUT_MS`, the agent resends the
 cluster's state to HAProxy."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

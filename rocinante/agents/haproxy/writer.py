@@ -11,8 +11,6 @@ an outage. Its entries are therefore first compared with the cluster's, and writ
 A batch contains the entries of a single HAProxy. The agent also receives every change from the cluster's watch and
 sends it to all HAProxy instances except the one that wrote it (see `StickTableWriter.identify_change_author`)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set

@@ -3,8 +3,6 @@
 At startup it loads the cluster's snapshot, scans the kernel's table, and then installs the snapshot. The loop never
 blocks on the cluster, and traffic never blocks on the agent. The decisions are in `connection_table.py`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pwd

@@ -18,8 +18,6 @@ operator's command: with ECMP or anycast, every director holds the address, and 
 
 The TCP connections of a dead server do not end. They are *held* (`holding_service.py`)."""
 
-from __future__ import annotations
-
 import heapq
 import struct
 from collections import deque

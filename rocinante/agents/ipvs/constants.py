@@ -1,7 +1,5 @@
 """Addresses, limits and intervals of the IPVS agent."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The data plane of a director. It asks keepalived for each change, and reads the result from the kernel."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping, Set
 from functools import partial

@@ -16,8 +16,6 @@ An entry keeps its binding unless one with another server address or port displa
 a placeholder with the port 0. That uses direct routing, so a packet that arrives between the two is delivered or
 dropped, but not rejected."""
 
-from __future__ import annotations
-
 import zlib
 from typing import Final
 

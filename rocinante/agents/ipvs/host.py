@@ -1,7 +1,5 @@
 """Collects a director's facts for `decide_serving` and `decide_readiness`."""
 
-from __future__ import annotations
-
 from rocinante.agents.balancer.data_plane import ConnectionCounts
 from rocinante.agents.balancer.readiness import TakeoverFacts
 from rocinante.agents.balancer.serving import Finding, HostFacts, Serving, decide_serving

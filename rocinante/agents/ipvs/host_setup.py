@@ -3,8 +3,6 @@
 The daemons accept datagrams from every local user, who could then redirect connections. The rules are therefore loaded
 before the daemons start."""
 
-from __future__ import annotations
-
 import pwd
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Generates keepalived's virtual servers from the services of a file. Performs no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads the state of IPVS from /proc: its services, connections, sync sockets and settings."""
 
-from __future__ import annotations
-
 import socket
 import sys
 import time

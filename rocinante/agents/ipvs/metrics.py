@@ -1,7 +1,5 @@
 """Metrics of the IPVS agent, available as a progress line, as JSON and for Prometheus."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar
 

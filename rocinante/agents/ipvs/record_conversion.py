@@ -10,8 +10,6 @@
 A record has no reply tuple, so conntrack gateways never install it. Its lifetime is a whole number of seconds, which
 `connection_table.py` relies on."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from typing import Final, NamedTuple

@@ -10,8 +10,6 @@ things, and only the second ends the connections:
 
 A server that remains in its holding service has not been removed, because it keeps its connections there."""
 
-from __future__ import annotations
-
 from rocinante.agents.ipvs.connection_table import ConnectionTable
 from rocinante.agents.ipvs.constants import SERVER_RETURN_WAIT_MS
 from rocinante.agents.ipvs.services import RealServer, Services

@@ -4,8 +4,6 @@ The counters include the copies of other directors' connections, so the nodes ta
 They add the persistence templates from the records. The kernel reports a template up to 3 s after its connection, which
 may have closed by then. A drained server therefore counts as in use for that long after its latest new entry."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@
 | is dead | is removed, but stays in the holding service | only TCP connections stay (`holding_service.py`) |
 | is ending | is removed | connections are dropped, and persistent clients are scheduled again |"""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple

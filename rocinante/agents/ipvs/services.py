@@ -1,7 +1,5 @@
 """The virtual services of a director, and the service and real server to which a record belongs. Performs no I/O."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Collection
 from dataclasses import dataclass, field

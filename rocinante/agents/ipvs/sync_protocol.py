@@ -8,8 +8,6 @@ All numbers are big endian:
 
 Each entry starts at a multiple of four bytes."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Final
@@ -53,7 +51,7 @@ def decode_datagram(datagram: bytes) -> list[SyncEntry]:
         try:
             layout = ENTRY_LAYOUTS[datagram[offset]]
             entry = layout.unpack_from(datagram, offset)
-        except (IndexError, struct.error):
+        except IndexError, struct.error:
             raise MalformedDatagram(f"the entry at offset {offset} is truncated or of an unknown type") from None
         size = entry[2]
         if not layout.size <= size <= _ENTRY_BYTES_MAX or offset + size > end:

@@ -3,8 +3,6 @@
 The sync protocol has no acknowledgments, and a full socket drops datagrams silently. Entries are therefore sent in
 bursts. A burst has arrived once the daemon's socket is empty again and its drop counter is unchanged."""
 
-from __future__ import annotations
-
 import socket
 
 from rocinante.agents.errors import AgentError

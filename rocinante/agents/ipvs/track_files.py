@@ -9,8 +9,6 @@
 One file could express the first two, but keepalived 2.2.7 then never restores the weight of a server that was removed
 when it started. It reads a missing file as 0, which would enable the server, so no file is ever deleted."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path

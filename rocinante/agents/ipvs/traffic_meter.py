@@ -3,8 +3,6 @@
 The agent has no privileges, so it sees only the packets of all services together. The packet rate stands in for the
 progress of connections: without responses, clients stop sending and back off their retransmissions."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping
 from typing import Final

@@ -3,8 +3,6 @@
 One event loop serves the listener and the control sockets. The threads of `client.limits` synchronize the counters with
 the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

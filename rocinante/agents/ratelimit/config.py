@@ -4,8 +4,6 @@ together, each with its line and key.
 The YAML is interpreted as envoyproxy/ratelimit does: merge keys (`<<`) are resolved, and keys without a value are
 ignored (see `_remove_unset_keys`)."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Container, Iterable, Sequence
 from pathlib import Path

@@ -6,8 +6,6 @@ transferred in chunks, and the event loop serves requests between them.
 
 After a package upgrade that process would run another release, so the agent uses a thread until it is restarted."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import subprocess

@@ -1,7 +1,5 @@
 """Limits, defaults and intervals of the rate limit agent. Each name includes its unit."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.limits import KIB, MIB

@@ -1,7 +1,5 @@
 """Metrics of the rate limit agent. The per-rule metrics have the same meaning as in envoyproxy/ratelimit."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass, fields

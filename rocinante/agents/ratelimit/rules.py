@@ -5,8 +5,6 @@ level matches the first pair, and so on. At each level, an exact value takes pre
 pattern over a rule without a value. A limit applies only to descriptors with exactly as many pairs as its depth. This
 is the behavior of envoyproxy/ratelimit, whose file format the rules use."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum

@@ -9,8 +9,6 @@ The protocol is detected from the first bytes of each connection.
 
 A rate limit request is answered in the same event loop iteration in which it arrives."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -8,8 +8,6 @@ Envoy sends identical bytes for every request of a user, so the agent caches the
 `_ResolvedRequest`). Encoded response fields are cached as well, because the protobuf library would take longer to
 encode them than the rest of the decision takes."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter, OrderedDict
 from collections.abc import Iterator, Sequence

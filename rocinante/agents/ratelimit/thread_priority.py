@@ -9,8 +9,6 @@ waits for them.
 Real-time priority requires root or RLIMIT_RTPRIO, which the systemd unit sets (`LimitRTPRIO=1`). Otherwise the agent
 runs at normal priority."""
 
-from __future__ import annotations
-
 import logging
 import os
 from typing import Final

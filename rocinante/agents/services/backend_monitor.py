@@ -1,7 +1,5 @@
 """Keeps a service's `BackendPool` current: runs DNS lookups, listings and health checks, and saves the result."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """Checks all backends of a services file once, so that the file can be tested before an agent uses it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 An unusable CA file is no evidence against the backends. The checks then continue with its previous content. If
 there is none, they run without verification, so that this host still notices failures and recoveries."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

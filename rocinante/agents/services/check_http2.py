@@ -1,7 +1,5 @@
 """The HTTP/2 and gRPC messages of one health check. Performs no I/O."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 
@@ -69,7 +67,7 @@ class Http2Check:
                 is_graceful = frame[3] == _GOAWAY_FRAME and any(frame[9:13]) and not any(frame[13:17])
                 for event in [] if is_graceful else self._connection.receive_data(frame):
                     self._handle_event(event)
-        except (h2.exceptions.H2Error, ValueError):
+        except h2.exceptions.H2Error, ValueError:
             data = b""
         if not data:
             self._finish("no valid HTTP/2 response")

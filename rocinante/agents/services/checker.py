@@ -8,8 +8,6 @@ A successful connection attempt outdates nothing, because it proves no health. T
 always counts, because the service's check may use a port that still works. Regular checks start in small batches, so
 an overloaded agent checks less often and still serves requests."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -1,14 +1,12 @@
 """Loads a services file. All errors are reported together, each with its line and key."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from enum import StrEnum
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import yaml
 
@@ -49,7 +47,6 @@ _STATUS_PATTERN: Final = re.compile(r"([2-5]\d\d)(?: *- *([2-5]\d\d))?")
 _SERVER_NAME_PATTERN: Final = re.compile(r"(?=.{1,253}$)(?:\w[-\w]{0,62}\.)*(?!\d+$)\w[-\w]{0,62}", re.ASCII)
 _CA_PATH_PATTERN: Final = re.compile(r"/[-\w./@+]{1,1023}", re.ASCII)
 """The paths that need no quoting in the configuration of any proxy."""
-_Choice = TypeVar("_Choice", bound=StrEnum)
 _BACKEND_FORMAT: Final = "an IP address and a port, such as 10.0.0.5:8000"
 _HTTP_KEYS: Final = ("cookie", "header", "issued", "learned", "cookieAttributes")
 _LAYER4_KEYS: Final = ("listen", "extraPorts", "proxyProtocol", "balance")
@@ -240,7 +237,7 @@ def _find_common_name(backends: Collection[BackendConfig]) -> str:
     return names.pop() if len(names) == 1 else ""
 
 
-def _parse_choice(section: ConfigSection, key: str, default: _Choice) -> _Choice:
+def _parse_choice[Choice: StrEnum](section: ConfigSection, key: str, default: Choice) -> Choice:
     expected = " or ".join(type(default))
     if (text := section.get_string(key, expected)) is not None:
         with suppress(ValueError):

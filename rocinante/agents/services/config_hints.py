@@ -1,7 +1,5 @@
 """Explains backends and protocols that other proxies accept, but the services file does not."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _GATEWAYS: Final = {

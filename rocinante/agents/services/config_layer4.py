@@ -1,7 +1,5 @@
 """Parses the settings that only TCP and UDP services have."""
 
-from __future__ import annotations
-
 import base64
 import ipaddress
 import re

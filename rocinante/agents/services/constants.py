@@ -1,7 +1,5 @@
 """Limits, defaults and intervals of the services of an agent. Each name includes its unit."""
 
-from __future__ import annotations
-
 from typing import Final
 
 STARTUP_WAIT_S: Final = 5.0

@@ -1,7 +1,5 @@
 """The scopes in which a service sets its cookie, which the agents share. `agents/affinity/logouts.py` has the rules."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from rocinante.backends.verdicts import COOKIE_SCOPES_MAX

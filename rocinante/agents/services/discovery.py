@@ -1,7 +1,5 @@
 """Turns the entries of a service's file into addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ A check measures the backend, and not this process. Connecting, each turn of a T
 timeout from the moment at which that step begins, and a late event loop looks at the socket once more before it reports
 a timeout."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

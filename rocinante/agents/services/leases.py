@@ -19,8 +19,6 @@ docs/internals/affinity.md describes the cookie in which nginx receives a lease.
 
 A stopping agent whose proxy has no connection waits for its leases, and then scans once more."""
 
-from __future__ import annotations
-
 import math
 from base64 import urlsafe_b64encode
 from collections.abc import Callable, Iterable

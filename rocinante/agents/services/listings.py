@@ -7,8 +7,6 @@ valid on all of them, and one that all have removed is valid on none, whatever n
 An agent that sends users to a guest renews its listing as it renews their sessions, and restores it after an expiry or
 a loss of data, but not after a deletion. The listing thus outlives the host that wrote it, or its whole datacenter."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -19,8 +19,6 @@ reaches the kernel at once and survives a crash of the agent; a power failure ca
 
 The cluster remains the authority. A database that cannot be used is therefore set aside, and never stops the agent."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import logging
@@ -32,8 +30,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing
 from itertools import islice
 from pathlib import Path
-from types import MappingProxyType
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import plyvel
 
@@ -43,7 +40,6 @@ from rocinante.flows.value import times_ms
 from rocinante.limits import KIB
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 _FORMAT: Final = 1
 _HEADER_KEY: Final = b"header"
 _APPLIED_KEY: Final = b"applied"
@@ -61,7 +57,7 @@ class SavedBackends(NamedTuple):
     closed: Collection[str] = ()
     disabled: Collection[str] = ()
     awaited: Collection[str] = ()
-    sources: Mapping[str, str] = MappingProxyType({})
+    sources: Mapping[str, str] = frozendict()
     """The entry of the file from which each backend came, so that a restart notices what has been removed."""
 
 
@@ -111,7 +107,7 @@ class StateDatabase:
                 return f"they belong to another cluster, at {', '.join(header['endpoints'])}"
         except plyvel.Error as error:
             return f"they are damaged or unreadable ({_describe_error(error)})"
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             return "they are damaged, or belong to another program"
         return ""
 
@@ -192,7 +188,7 @@ class StateDatabase:
 
         self._run(write_batch)
 
-    def _run(self, operation: Callable[[], T]) -> T | None:
+    def _run[T](self, operation: Callable[[], T]) -> T | None:
         with self.lock:
             try:
                 return None if self._db is None else operation()
@@ -341,7 +337,7 @@ class ServiceState:
         self._database.write([(self._prefix + key, None) for key, _ in self._database.scan(self._prefix)])
 
 
-def _split(items: Iterable[T]) -> Iterator[list[T]]:
+def _split[T](items: Iterable[T]) -> Iterator[list[T]]:
     remaining = iter(items)
     while batch := list(islice(remaining, _BATCH_RECORDS)):
         yield batch

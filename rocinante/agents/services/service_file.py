@@ -1,7 +1,5 @@
 """Holds the last valid version of a services file."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Creates, maintains and closes the services of one agent, whether a proxy or the kernel forwards their traffic."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path

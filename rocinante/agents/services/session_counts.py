@@ -6,8 +6,6 @@ sessions.
 Counts that are about as old as the sessions would make a fleet fill the backends in turns. They are not used, and such
 short sessions soon even out by themselves."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -2,8 +2,6 @@
 
 Calls that can wait for the cluster run in greenlets, which suspend only their own request, for up to `wait_s` each."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,8 +1,6 @@
 """Connects a service's `BackendPool` to the cluster: applies the operator's states and the verdict, publishes this
 host's report, and lets a request wait for the other observers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence

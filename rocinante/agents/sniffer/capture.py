@@ -11,8 +11,6 @@ and its port, an interface and its VLAN, a bond and its members, both ends of a 
 Each interface sees a packet once, so the true number of identical packets is the highest count on any one interface.
 This also holds for retransmissions and requires no knowledge of the topology."""
 
-from __future__ import annotations
-
 import logging
 import os
 import selectors

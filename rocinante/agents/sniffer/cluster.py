@@ -1,8 +1,6 @@
 """The sniffer's connection to the cluster. It writes partial updates, which leave the fields set by load balancers
 unchanged."""
 
-from __future__ import annotations
-
 from rocinante.agents.writer import ClientFlowCluster
 
 

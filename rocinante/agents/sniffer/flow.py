@@ -8,8 +8,6 @@ because it writes partial updates (see `cluster.py`).
 Several sniffers may monitor the same connection. Each reads the record before writing it, and the higher counter wins.
 Counters therefore never decrease, and no packet is counted twice."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from rocinante.agents.sniffer.tcp import PacketDirection, TcpSegmentKind, get_next_state

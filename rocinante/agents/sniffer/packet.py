@@ -5,8 +5,6 @@ the IP packet after the link header, VLAN tags, MPLS labels, PPPoE, PPP and LLC.
 packet is not TCP or UDP over IP, and `MalformedPacket` if it appears to be but cannot be parsed. The headers are parsed
 directly, because dpkt's classes take four times as long per packet."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from functools import partial
@@ -120,7 +118,7 @@ def _decode_ip(data: bytes, wire_bytes: int) -> CapturedPacket:
             )
             if data_offset >> 4 < _TCP_WORDS_MIN:
                 raise MalformedPacket(f"TCP: invalid header length of {data_offset >> 4} words")
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         raise MalformedPacket(f"IPv{version}: truncated headers") from None
     return CapturedPacket(
         protocol, source, source_port, destination, destination_port, length, flags, sequence, acknowledgement,

@@ -4,8 +4,6 @@ threads: it reads the available data and waits for a pipe with `select`.
 The input may be compressed, as written by `tcpdump -w - | gzip` or Wireshark, and is decompressed incrementally. Python
 supports gzip, bzip2 and xz, and zstd since version 3.14."""
 
-from __future__ import annotations
-
 import bz2
 import lzma
 import os

@@ -10,8 +10,6 @@ per pcapng file. This module therefore uses only dpkt's header classes and valid
 The formats are specified in draft-ietf-opsawg-pcap and draft-ietf-opsawg-pcapng. Section numbers in the comments refer
 to those drafts."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Generator, Iterator
 from typing import Final, NamedTuple
@@ -118,7 +116,7 @@ class PcapParser:
             yield None
         return bytes(self._buffer[self._position : self._position + count])
 
-    def _parse_frames(self) -> Generator[CapturedFrame | None, None, None]:
+    def _parse_frames(self) -> Generator[CapturedFrame | None]:
         """Yields the parsed frames, and None whenever more data is needed."""
         magic = yield from self._peek(4, "magic number")
         while magic == _SECTION_HEADER_TYPE:
@@ -144,7 +142,7 @@ class PcapParser:
                 seconds * 1_000 + fraction * 1_000 // units_per_second, link_type, wire_bytes, packet[header_bytes:]
             )
 
-    def _parse_block(self) -> Generator[CapturedFrame | None, None, None]:
+    def _parse_block(self) -> Generator[CapturedFrame | None]:
         """Parses one pcapng block and yields its frame, if any. Skips unknown block types, as section 3.1 of the
         specification requires."""
         header = yield from self._peek(8, "block header")

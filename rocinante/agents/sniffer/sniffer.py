@@ -8,8 +8,6 @@ The cluster's own traffic (TCP to or from its gRPC endpoints) is excluded, in th
 would cause a feedback loop, because each write of a flow's counters is itself traffic whose counters must be written.
 With `--include-own` it is recorded, and the refresh interval limits it to one record per flow and interval."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass

@@ -12,8 +12,6 @@ may miss some. The tables therefore differ from conntrack's as follows. The note
 
 A dot in a table means that the packet is counted but the state and deadline do not change."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final
 

@@ -23,8 +23,6 @@ Deadlines use conntrack's default timeouts (in `tcp.py` for TCP, and here for UD
 queue ordered by their last packet, so expiry and eviction read only the head of each queue and spend no time on live
 flows."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """The gateways and directors that take part in a move, as its node sees them at one moment."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@
 balancer of its services, so two cannot run at once, even from different datacenters. No clock is compared: a move whose
 renewals were missing for `LEASE_S` is never resumed, however late its records arrive."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """Collects the balancers' measurements during one move, and compares them with its baseline."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

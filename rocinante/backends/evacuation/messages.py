@@ -1,7 +1,5 @@
 """Describes the results of moves for operators."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

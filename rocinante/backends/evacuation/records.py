@@ -3,8 +3,6 @@
 They have the kind of a backend's intent, so they are mirrored, linked, backed up and protected like a drain. They have
 no backend address, so `decode_intent` ignores them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from enum import StrEnum
 from typing import Final, NamedTuple
@@ -85,7 +83,7 @@ def decode_move_record(data: bytes) -> MoveRecord | None:
     try:
         stored = pb.BackendIntent.FromString(data).move_record
         return MoveRecord(RecordRole(stored.role), message_to_dataclass(TrafficMove, stored.move), stored.sampling or 1)
-    except (DecodeError, ValueError):
+    except DecodeError, ValueError:
         return None
 
 

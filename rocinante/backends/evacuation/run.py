@@ -3,12 +3,10 @@
 **The stored state of a place changes only after its traffic has confirmed the change.** Until then the balancers follow
 the move itself, which ends with its renewals (follower.py). A node that dies or is cut off thus undoes its move."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Generator, Sequence
 from dataclasses import replace
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from rocinante.backends.evacuation.fleet import Fleet
 from rocinante.backends.evacuation.measurements import ROUNDS, Measurements, sum_place
@@ -32,8 +30,7 @@ _RECOVERY_S: Final = 30.0
 """Time that the traffic gets to resume after a failed move. If keepalived takes its 10 s to give a director the
 addresses back, TCP's next retransmission comes about 26 s after the failure."""
 
-_T = TypeVar("_T")
-_Steps = Generator[None, None, _T]
+type _Steps[T] = Generator[None, None, T]
 """Continues with each step."""
 
 

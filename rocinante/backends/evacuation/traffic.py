@@ -14,8 +14,6 @@ the previous one too.
 Connections that are rarely active hide in any variance, and so does a path that drops only large packets. Both show as
 *stalled* connections, of which healthy traffic has hardly any."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto

@@ -2,8 +2,6 @@
 
 This module defines `list`, `check-backends` and `sniff`. The other agents have their own modules."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,8 +1,6 @@
 """The `rocinante agent conntrack` command, which shares a gateway's connections with the other gateways. Its
 subcommands query or control the running agent."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from pathlib import Path
 from typing import Annotated, Any

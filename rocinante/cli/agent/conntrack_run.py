@@ -1,8 +1,6 @@
 """Runs the conntrack agent for `rocinante agent conntrack`. It is separate from conntrack.py because its imports are
 slow, and the other subcommands only query a running agent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

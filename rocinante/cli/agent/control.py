@@ -1,7 +1,5 @@
 """Options shared by the agent commands, and the subcommands that query the local agent through its control socket."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

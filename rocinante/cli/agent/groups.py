@@ -1,7 +1,5 @@
 """Groups of gateways or directors: their names in the agent list, and the check that each group has its own zone."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Final

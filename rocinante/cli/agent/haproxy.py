@@ -1,8 +1,6 @@
 """The `rocinante agent haproxy` command, which shares stick tables between load balancers. Its subcommands query the
 running agent."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

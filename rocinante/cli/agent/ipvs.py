@@ -1,8 +1,6 @@
 """The `rocinante agent ipvs` command, which shares an IPVS director's connections with the other directors. Its
 subcommands prepare the host, configure keepalived and query the running agent."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The output of `rocinante agent list`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

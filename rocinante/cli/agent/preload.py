@@ -2,8 +2,6 @@
 
 A package upgrade replaces the files of a running agent. A later import would fail, or mix two releases."""
 
-from __future__ import annotations
-
 import pkgutil
 from importlib import import_module
 from typing import Final

@@ -1,8 +1,6 @@
 """The `rocinante agent ratelimit` command, a global rate limit service for Envoy, nginx and other front ends. Its
 subcommands query the running agent or validate its files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 

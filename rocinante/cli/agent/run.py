@@ -4,8 +4,6 @@ report.
 On SIGHUP, the agent reloads the cluster configuration and the access token and replaces its client. A closing terminal
 also sends SIGHUP, in which case the agent stops as it does on SIGTERM."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal
@@ -14,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import FrameType
-from typing import Generic, Self, TypeVar
+from typing import Self
 from weakref import WeakSet
 
 from rocinante.agents.errors import AgentError
@@ -35,10 +33,8 @@ from rocinante.log_queue import queued_output
 from rocinante.net.tls import create_client_context, resolve_client_tls_files
 from rocinante.net.tokens import resolve_client_token
 
-Cluster = TypeVar("Cluster")
 
-
-class AgentRunner(Generic[Cluster]):
+class AgentRunner[Cluster]:
     """Runs an agent and manages its cluster client and its status report.
 
     As a context manager, it handles SIGHUP and converts AgentError to typer.Exit. The caller must close the objects

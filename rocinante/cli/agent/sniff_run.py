@@ -1,8 +1,6 @@
 """Runs the packet sniffer for `rocinante agent sniff`. It is separate from commands.py, which all agents load, because
 its imports are slow."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass

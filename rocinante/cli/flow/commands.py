@@ -1,7 +1,5 @@
 """The `rocinante flow` commands, which read and modify the flow table."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from enum import StrEnum

@@ -6,8 +6,6 @@
 The example is a single line. The second tuple describes the reply direction. If it is not the reverse of the first, the
 flow uses NAT."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

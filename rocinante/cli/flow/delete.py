@@ -1,8 +1,6 @@
 """Implements `rocinante flow del`, which deletes flow records, and `flow cut`, which terminates their connections on
 the gateways. Reports flows that were skipped or could not be terminated."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Detects flows that have already expired, according to the cluster time, when `rocinante flow put` writes them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from contextlib import suppress

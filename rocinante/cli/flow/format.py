@@ -1,7 +1,5 @@
 """Formats flows, watch events and flow counts as tables, text lines and JSON."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final

@@ -8,8 +8,6 @@ JSON input may be one flow per line, a list of flows, or an object with a `flows
 `flow watch` event). It may be indented and may contain several consecutive values. The encoding is UTF-8, UTF-16 or
 UTF-32, with any line endings."""
 
-from __future__ import annotations
-
 import io
 import json
 import os
@@ -308,7 +306,7 @@ def _try_parse_json(line: str) -> Any:
     """Parses a line that holds a complete JSON value. Returns None if it is incomplete or invalid."""
     try:
         return json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

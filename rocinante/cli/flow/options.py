@@ -1,7 +1,5 @@
 """Options of the `rocinante flow` commands that identify a flow, set its fields, or filter flows."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Sequence

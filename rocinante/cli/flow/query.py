@@ -4,8 +4,6 @@ The server-side filter matches addresses and ports independently, at either endp
 `--destination` and `--address IP:PORT` are stricter, so for these the cluster returns a superset that is then filtered
 on the client."""
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -9,8 +9,6 @@ A background thread reads a watch and computes the rates, and the main thread di
 the table is redrawn in place until Ctrl-C. Otherwise, and with `-o json`, the flows are watched for one interval and
 printed once."""
 
-from __future__ import annotations
-
 import struct
 import threading
 import time

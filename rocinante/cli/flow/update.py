@@ -1,8 +1,6 @@
 """Implements conditional and partial writes for `rocinante flow put`, `flow update` and `flow renew`, and prints their
 results."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from itertools import chain

@@ -11,8 +11,6 @@ from `choose`.
 A forked child creates its own table, stream and threads on its first call. Until it is ready, it claims the backends
 that its parent knew instead of choosing new ones."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -1,7 +1,5 @@
 """The interface between the affinity agent and its affinities. It is not part of the public API."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from ipaddress import ip_address
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Validation of the arguments of an affinity and its methods. All functions raise InvalidArgument."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

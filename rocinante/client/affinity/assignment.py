@@ -1,7 +1,5 @@
 """An affinity's entry for one flow, and the public conflict and statistics types."""
 
-from __future__ import annotations
-
 import math
 from concurrent.futures import Future
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """Converts between the times in flow records and this process's monotonic clock."""
 
-from __future__ import annotations
-
 import math
 
 from rocinante.runtime_env import RuntimeEnv

@@ -1,7 +1,5 @@
 """A mirror's table that also keeps the number of each backend's sessions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from operator import itemgetter

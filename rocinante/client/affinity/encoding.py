@@ -1,7 +1,5 @@
 """Serializes an affinity's frequent requests from cached parts, because they differ only in their flow keys."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The events that change the state of a flow in an affinity."""
 
-from __future__ import annotations
-
 from enum import IntFlag, auto
 from typing import NamedTuple
 

@@ -11,8 +11,6 @@ An affinity cannot hold a record that the cluster has lost, so it receives all r
 
 The stream's thread calls `suspend`, `update_request` and `is_request_outdated`. Any thread may open a session."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import NamedTuple

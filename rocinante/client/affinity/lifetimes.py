@@ -4,8 +4,6 @@ A flow must live for one TTL after its last lookup, even if the process is kille
 1.5 TTL, and renewed while a whole TTL remains. Sweeps renew busy flows in batches. A lookup of a flow that has been
 idle for longer starts the renewal itself."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.client import constants

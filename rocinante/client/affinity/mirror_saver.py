@@ -6,8 +6,6 @@ history tokens of the old ones. A save that a close or another load cancels remo
 
 Flows in use go first, because they are the most likely to be needed if the process restarts during the save."""
 
-from __future__ import annotations
-
 import heapq
 import threading
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Pure functions that classify what the cluster has for a flow."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.client.affinity.assignment import ChangeCause, FlowAssignment

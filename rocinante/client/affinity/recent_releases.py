@@ -3,8 +3,6 @@
 A cluster keeps no tombstone of a flow that it has lost. A load balancer that missed the release therefore writes the
 flow back, and only the one that released it can delete it again. The table's lock guards this state."""
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Both are ordered by log index, so a stale mirror never undoes a write. A change 
 record wins over those of other datacenters. It therefore only leaves a `ChangeNotice`, and the result is looked up in
 the mirror, or read from the cluster if there is no mirror. Thread-safe."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto

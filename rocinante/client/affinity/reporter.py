@@ -3,8 +3,6 @@
 A report goes to one node, which relays it to the others (server/monitoring/balancers.py). The thread `affinity-report`
 sends those of all affinities of a client together. A failed report never affects the affinity."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

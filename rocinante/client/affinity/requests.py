@@ -4,8 +4,6 @@ A write whose caller still waits takes effect when it arrives. Any other is *del
 decision, so that it loses to later ones. All requests ask a returning cluster to reject them until its links have
 caught up."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 

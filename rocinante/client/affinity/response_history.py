@@ -12,8 +12,6 @@ known tokens is therefore checked against them.
 
 A state store keeps the tokens behind its records, so that the next process detects a loss in the same way."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Final

@@ -4,8 +4,6 @@ A saved write is a JSON object with a `version`, the flow's direction and its la
 `move` (also after a release), or a `renewal` that the record is owed. After a loss of data, a renewal is marked `lost`
 until its record is repaired, and `unused` if only other processes use it. This host's times are saved as Unix times."""
 
-from __future__ import annotations
-
 import json
 import logging
 import math
@@ -92,7 +90,7 @@ class SavedWrites:
         for key, data in list(self._store.load_writes()):
             try:
                 assignment = self._decode(key, data, now_s)
-            except (ValueError, TypeError, KeyError, RecursionError, InvalidArgument):
+            except ValueError, TypeError, KeyError, RecursionError, InvalidArgument:
                 invalid += 1
                 self._store.save_write(key, None)
                 continue

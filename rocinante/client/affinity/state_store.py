@@ -1,7 +1,5 @@
 """The interface through which an affinity keeps its state across a restart of its process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Protocol
 

@@ -7,8 +7,6 @@ Every state has these two attributes:
 
 Times that end in `_s` are monotonic."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

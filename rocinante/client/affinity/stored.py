@@ -1,7 +1,5 @@
 """The parts of a stored flow record that an affinity needs, read without decoding the rest."""
 
-from __future__ import annotations
-
 import sys
 from functools import lru_cache
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ the rest from the new state: the backend of lock-free lookups, the queues, the w
 
 Thread-safe. Lookups read `assignments` without the lock."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import Counter, OrderedDict, deque
@@ -14,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import fields
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 from rocinante.client import constants
 from rocinante.client.affinity.assignment import (
@@ -55,7 +53,6 @@ from rocinante.flows import Backend, FlowTuple
 from rocinante.flows.session import is_status_key
 from rocinante.runtime_env import RuntimeEnv
 
-T = TypeVar("T")
 MirrorLookup = Callable[[bytes], StoredAssignment | None]
 _EVICTION_CANDIDATES: Final = 8
 _UNKNOWN: Final = Unknown()
@@ -667,7 +664,7 @@ class AssignmentTable:
             self._maintenance_requested.notify()
 
 
-def iter_batches(items: Iterable[T]) -> Iterator[list[T]]:
+def iter_batches[T](items: Iterable[T]) -> Iterator[list[T]]:
     """Splits items into batch-sized lists, which also limits how long the lock is held."""
     iterator = iter(items)
     while chunk := list(islice(iterator, constants.AFFINITY_BATCH_RECORDS)):

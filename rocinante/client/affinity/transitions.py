@@ -17,8 +17,6 @@ These are the usual paths:
 
 A step has one explicit effect, the conflict to report. `AssignmentTable` derives all others from the new state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """The change stream behind an affinity: a mirror of the flow table, or only its moves and deletions."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain

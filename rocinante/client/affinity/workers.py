@@ -8,8 +8,6 @@ a batch. Errors are logged once and retried with backoff, and never propagate to
 In an agent with several services, a loop without work *rests*: its thread ends, and the next work starts another. One
 thread, `affinity-timer`, keeps the time for all resting loops."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

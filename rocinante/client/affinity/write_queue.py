@@ -1,7 +1,5 @@
 """The order in which an affinity sends its pending writes. The table's lock guards it."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 

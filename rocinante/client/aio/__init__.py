@@ -10,8 +10,6 @@ errors. Its coroutines never block the event loop. A canceled call stops immedia
 applied, but is applied at most once. Canceling a step of a watch or list iteration loses nothing: the next step returns
 the item."""
 
-from __future__ import annotations
-
 from rocinante.client.aio.bridge import FlowWatch, KvWatch, StickWatch
 from rocinante.client.aio.client import BackendTracker, Client, FlowAffinity, FlowMirror, FlowWriter, KeyMirror, Txn
 

@@ -4,14 +4,12 @@ The client code runs in a greenlet. When it needs to wait (see client/blocking_p
 the task. An exception raised by the await, such as a cancellation, is re-raised in the greenlet at the point where it
 waits. Threads and tasks therefore share one client implementation with the same guarantees."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from functools import update_wrapper
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
+from typing import Any, Concatenate, Final, Self, cast
 from weakref import WeakKeyDictionary
 
 from greenlet import getcurrent, greenlet
@@ -19,10 +17,6 @@ from greenlet import getcurrent, greenlet
 from rocinante.client import blocking_primitives, kv_watch, log_watch, stick_tables
 from rocinante.client.key_types import KvEvent
 from rocinante.client.types import FlowChange
-
-P = ParamSpec("P")
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 class ClientGreenlet(greenlet):  # type: ignore[misc]  # it has no types
@@ -36,7 +30,7 @@ class ClientGreenlet(greenlet):  # type: ignore[misc]  # it has no types
     def wait_for(self, future: Any, timeout_s: float | None) -> bool:
         return bool(self.task_greenlet.switch(await_future(future, timeout_s)))
 
-    def run_blocking(self, function: Callable[[], T]) -> T:
+    def run_blocking[T](self, function: Callable[[], T]) -> T:
         return cast(T, self.task_greenlet.switch(asyncio.to_thread(function)))
 
     def call_soon(self, function: Callable[[], object]) -> None:
@@ -99,7 +93,7 @@ def _get_current_greenlet() -> ClientGreenlet | None:
 blocking_primitives.current_task = _get_current_greenlet
 
 
-async def run_in_greenlet(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def run_in_greenlet[**P, T](function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Runs a synchronous client function in a greenlet, and returns its result or raises its exception."""
     client_greenlet = ClientGreenlet(lambda: function(*args, **kwargs))
     result = client_greenlet.switch()
@@ -136,7 +130,9 @@ class AsyncContextWrapper(AsyncWrapper):
         await run_in_greenlet(self._wrapped.__exit__, *error)
 
 
-def wrap_blocking(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
+def wrap_blocking[**P, T](
+    method: Callable[Concatenate[Any, P], T],
+) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
     """Wraps a blocking client method as a coroutine method of an `AsyncWrapper`."""
 
     async def call_in_greenlet(self: AsyncWrapper, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -146,7 +142,7 @@ def wrap_blocking(method: Callable[Concatenate[Any, P], T]) -> Callable[Concaten
     return call_in_greenlet
 
 
-def wrap_factory(
+def wrap_factory[T, R, **P](
     wrapper_type: Callable[[T], R], method: Callable[Concatenate[Any, P], T]
 ) -> Callable[Concatenate[Any, P], R]:
     """Wraps a non-blocking client method as an `AsyncWrapper` method that converts its result with `wrapper_type`."""
@@ -158,12 +154,12 @@ def wrap_factory(
     return call_and_wrap_result
 
 
-def wrap_nonblocking(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+def wrap_nonblocking[**P, T](method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
     """Wraps a non-blocking client method as a regular method of an `AsyncWrapper`."""
     return wrap_factory(lambda result: result, method)
 
 
-def wrap_property(client_property: Callable[[Any], T]) -> T:
+def wrap_property[T](client_property: Callable[[Any], T]) -> T:
     """Wraps a property of a client object as a read-only property of an `AsyncWrapper`."""
     original: Any = client_property
     forwarding_property: Any = property(lambda wrapper: original.fget(wrapper._wrapped), doc=original.__doc__)
@@ -175,7 +171,7 @@ def wrap_property(client_property: Callable[[Any], T]) -> T:
 _END_OF_ITERATION: Final = object()
 
 
-class AsyncClientIterator(AsyncWrapper, AsyncIterator[T], Generic[T]):
+class AsyncClientIterator[T](AsyncWrapper, AsyncIterator[T]):
     """Asynchronous iterator over a synchronous client iterator. A canceled step continues in the background, and the
     next step returns its item."""
 
@@ -201,7 +197,7 @@ class AsyncClientIterator(AsyncWrapper, AsyncIterator[T], Generic[T]):
         return item
 
 
-class _AsyncWatch(AsyncClientIterator[T]):
+class _AsyncWatch[T](AsyncClientIterator[T]):
     """Base class for asynchronous watches. Closing the watch ends the iteration."""
 
     def close(self) -> None:

@@ -3,8 +3,6 @@
 Methods that return an iterator in the synchronous client return an asynchronous iterator here. Opening and closing a
 mirror must be awaited; its lookups are local and need no `await`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Iterable
 from functools import cached_property, partial, update_wrapper
@@ -12,12 +10,9 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Concatenate,
-    Generic,
     Literal,
-    ParamSpec,
     Protocol,
     Self,
-    TypeVar,
     Unpack,
     overload,
 )
@@ -61,11 +56,7 @@ class _AsyncClosable(Protocol):
     async def close(self) -> None: ...
 
 
-C = TypeVar("C", bound=_AsyncClosable)
-P = ParamSpec("P")
-
-
-class AsyncResourceOpener(Awaitable[C], Generic[C]):
+class AsyncResourceOpener[C: _AsyncClosable](Awaitable[C]):
     """An awaitable that opens a resource such as a mirror. Use it with `async with`, or `await` it and close the result
     explicitly."""
 
@@ -88,7 +79,7 @@ class AsyncResourceOpener(Awaitable[C], Generic[C]):
             await self._resource.close()
 
 
-def wrap_mirror_factory(
+def wrap_mirror_factory[C: _AsyncClosable, **P](
     _mirror_type: Callable[..., C], method: Callable[Concatenate[Any, P], Any]
 ) -> Callable[Concatenate[Any, P], AsyncResourceOpener[C]]:
     """Wraps a client method that blocks until a mirror (local replica) is loaded, so that it returns an

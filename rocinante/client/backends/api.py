@@ -1,7 +1,5 @@
 """`client.backends`: lists the application's backends, and drains, disables and enables them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 

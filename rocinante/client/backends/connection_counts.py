@@ -1,7 +1,5 @@
 """Counts a Python balancer's open connections."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Collection, Container, Iterator

@@ -1,7 +1,5 @@
 """Mirrors the status records of one service, and feeds them to a `ViewBuilder`."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

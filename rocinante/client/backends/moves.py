@@ -1,7 +1,5 @@
 """Begins an evacuation, a return or a drill, and waits for its result."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable
@@ -31,7 +29,7 @@ def move_traffic(
         time.sleep(_POLL_INTERVAL_S)
         try:
             latest = next((item for item in read_status().moves if item.id == move.id), move)
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             latest = move
         if latest != move:
             move, heard_s = latest, time.monotonic()

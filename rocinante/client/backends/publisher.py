@@ -2,8 +2,6 @@
 
 The thread `backend-report` serves all services of a client, and combines the records that are due into one write."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os
@@ -48,7 +46,7 @@ class _Write(NamedTuple):
     """Whether it is likely to be refused, and must not take the records of other services with it."""
 
 
-_Writes = Generator[_Write, None, None]
+_Writes = Generator[_Write]
 """Continues after each write has been committed, or gets its error."""
 
 

@@ -1,7 +1,5 @@
 """Reads the number of each backend's sessions, for a balancer that spreads new ones by them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.client.connection import Connection

@@ -1,7 +1,5 @@
 """The local lookup with which a Python balancer follows drains and the agents' health checks."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import threading

@@ -7,6 +7,4 @@ key_mirror.py   the key-value mirror
 shared/         a flow mirror shared by all processes on a host
 """
 
-from __future__ import annotations
-
 __all__: list[str] = []

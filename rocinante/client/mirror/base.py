@@ -11,8 +11,6 @@ mirrors, and sends them as heartbeats. While no heartbeats arrive, the `mirror-a
 A forked child inherits its parent's data, and starts its own threads and stream on first use. That first read blocks
 until the mirror has caught up."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading
@@ -21,7 +19,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Final, Generic, Never, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Never, Self, cast
 
 from rocinante.backoff import Backoff
 from rocinante.client import atfork, constants
@@ -43,8 +41,6 @@ from rocinante.errors import (
 if TYPE_CHECKING:
     from rocinante.client.mirror.shared_watch import WatchMember
 
-M = TypeVar("M")
-T = TypeVar("T")
 TRANSIENT_ERRORS: Final = (Unavailable, OutcomeUnknown, OutOfRange, NoneType)
 """Types of transient errors (including no error), for which callers should keep waiting."""
 _PROGRESS_POLL_INTERVAL_S: Final = 0.02
@@ -75,7 +71,7 @@ class UnavailableTable:
         raise self._get_error()
 
 
-class ForkedTableProxy(Generic[T]):
+class ForkedTableProxy[T]:
     """Proxy for a mirror's table in a forked child process, which resumes replication on the first read.
     `inherited_table` is the table at the time of the fork."""
 
@@ -182,7 +178,7 @@ def find_staleness_error(age_s: float) -> RocinanteError | None:
     )
 
 
-class StreamingMirror(BaseMirror, Generic[T]):
+class StreamingMirror[T](BaseMirror):
     """A mirror that keeps itself up to date by consuming a change stream on its own threads. Its position is a log
     index or a key-value revision, and `T` is the type of its table."""
 
@@ -367,7 +363,7 @@ class StreamingMirror(BaseMirror, Generic[T]):
 
     # --- `mirror` thread
 
-    def _iter_messages(self, stream: ResumableStream[Any], messages: Iterator[M]) -> Iterator[M]:
+    def _iter_messages[M](self, stream: ResumableStream[Any], messages: Iterator[M]) -> Iterator[M]:
         """Yields the messages of a stream until the mirror is closed, and then closes the stream."""
         self._stream = stream
         try:

@@ -12,8 +12,6 @@ Reads are thread-safe, and `get` is lock-free. Bulk reads proceed in chunks, as 
 (`LocalFlowMirror`) they may block for a few milliseconds while a large batch is applied; on a shared mirror (shared/)
 they never block."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import itemgetter

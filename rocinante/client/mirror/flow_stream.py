@@ -3,12 +3,10 @@
 The node filters the stream only by conditions on flow keys. Conditions on TCP state and backend are evaluated locally,
 because otherwise the stream would not report a flow that stops matching."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from rocinante.client import atfork
 from rocinante.client.connection import Connection
@@ -81,10 +79,7 @@ class WritableFlowTable(Protocol):
         """Records that all changes up to this log index have been applied. The caller holds the lock."""
 
 
-T = TypeVar("T", bound=WritableFlowTable)
-
-
-class StreamingFlowMirror(StreamingMirror[T]):
+class StreamingFlowMirror[T: WritableFlowTable](StreamingMirror[T]):
     """Base class for flow mirrors that consume the cluster's flow change stream and apply it to a
     `WritableFlowTable`."""
 

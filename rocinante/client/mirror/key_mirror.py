@@ -8,8 +8,6 @@ The mirror equals the store at revision `revision`. Revisions are applied atomic
 across node failures. If the next revisions have been compacted, the keys are reloaded, and the old data is served until
 the reload completes. Reads are thread-safe, and `get` is lock-free."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Such a condition applies to the newest record of a flow. A record that does not 
 from another datacenter that does, whichever arrives first. The mirror keeps all records here, without lookup dicts, and
 passes only the newest matching ones to the table that readers use."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 

@@ -4,8 +4,6 @@ The time of arrival cannot serve as a heartbeat's time, because a heartbeat may 
 changes. The offset between the clocks is therefore taken from the heartbeat that arrived fastest. The first one of a
 stream has nothing ahead of it."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The mirror of one service's sessions or status. If its client has several services, it joins a `SharedWatch`."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -7,8 +7,6 @@ other members. The code that handles those cases is therefore the same with and 
 Invariant: a member has received exactly its changes up to its `index`. The watch starts at the lowest index of all
 members. Merged changes cannot be skipped in part, so no member may have had a change after that index."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

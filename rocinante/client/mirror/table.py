@@ -6,8 +6,6 @@ under their lock, as on a node (`tables/flow_reads.py`).
 
 Records are decoded lazily, because decoding costs more than the lookup and most callers need only the backend."""
 
-from __future__ import annotations
-
 import struct
 import threading
 from collections.abc import Callable, Collection, Iterable, Sequence

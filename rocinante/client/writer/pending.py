@@ -8,8 +8,6 @@ flow, even across retries and leader changes, and the cluster does not need to c
 Records are processed in bulk by built-ins that are implemented in C (`dict.update`, `filter`, `join`). Not thread-safe:
 guarded by the writer's lock."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 from concurrent.futures import Future, InvalidStateError

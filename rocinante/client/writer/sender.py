@@ -6,8 +6,6 @@ however long the outage lasts.
 
 `send` runs on the thread that sends the batch. All other methods run under the writer's lock."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass

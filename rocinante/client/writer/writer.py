@@ -21,8 +21,6 @@ or by the next `barrier`, `flush` or `close`. An open writer is closed with its 
 There is no ordering between different writers, or between a writer and `Flows.put` or `Flows.delete`. Call `flush` in
 between if order matters."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import math

@@ -11,15 +11,13 @@ As for the cluster configuration, errors name the line and the key.
         until: 2027-06-30
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import yaml
 
@@ -31,7 +29,7 @@ from rocinante.server.auth import constants
 from rocinante.server.auth.permissions import GrantedPermission, parse_permission
 from rocinante.server.auth.policy import AccessFileEntry
 
-_Owners: TypeAlias = dict[tuple[str, str], str]
+type _Owners = dict[tuple[str, str], str]
 """Maps each name, token and certificate in the access file to the caller entry that uses it, and each
 abbreviation of a service to its full name."""
 _KEYS: Final = ("name", "token", "certificate", "may", "until")

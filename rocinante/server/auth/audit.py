@@ -7,8 +7,6 @@ to a file.
 It omits rejected requests, values, batch contents and tokens; a batch is one line with a count. A background thread
 writes the lines, so requests never wait for the disk."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

@@ -7,8 +7,6 @@ signature of a stolen cookie would allow guessing them, so each key is derived w
 
 A logout is stored as a status record, so that every node rejects the copies of the cookie, also after a restart."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hmac
@@ -125,5 +123,5 @@ def _decode_cookie(cookie: str) -> bytes:
     """Decodes a cookie from base64. Returns empty bytes if it is not valid base64."""
     try:
         return base64.b64decode(cookie + "=" * (-len(cookie) % 4), altchars=b"-_", validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return b""

@@ -1,7 +1,5 @@
 """Checks that a node's configuration restricts access, and that the files which it names for that are valid."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """Limits of access control: the size of the access file, the lifetime of browser sessions, and the audit log's
 queue."""
 
-from __future__ import annotations
-
 from typing import Final
 
 CALLERS_MAX: Final = 1_000

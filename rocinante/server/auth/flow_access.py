@@ -7,8 +7,6 @@ verdicts and every other form of key need `flows: write` for their zone.
 The node that receives a request decides, and proposes an ordinary command. No permission enters the log, so the nodes
 that apply the command need not know these rules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final

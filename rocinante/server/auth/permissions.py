@@ -21,8 +21,6 @@ A permission has the same syntax in the access file, in messages and in the audi
     metrics                  read /metrics
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from enum import StrEnum

@@ -8,8 +8,6 @@ Authentication costs one dictionary lookup, because the principals of known toke
 reveal how close an invalid token is to a valid one, because the dictionary hashes tokens with a random per-process
 key."""
 
-from __future__ import annotations
-
 import copy
 import time
 from collections.abc import Iterable, Sequence

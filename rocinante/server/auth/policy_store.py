@@ -1,7 +1,5 @@
 """Holds a node's current access policy. The policy is replaced atomically, so any thread may read it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Protocol
 

@@ -4,8 +4,6 @@ A method's required permission (see `permissions.py`) is looked up in a set that
 Permissions limited to some keys or flows are checked on every request. Key permissions are stored as merged, disjoint
 ranges (`KeyRanges`)."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 One regular expression accepts a whole request if it has only sessions of those services. Any other request is left
 to the general check in `flow_access.py`, which decodes each record."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Loads a node's tokens and access rules, at startup and on a reload."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from rocinante.config import ClusterConfig

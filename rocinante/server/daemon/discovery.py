@@ -8,8 +8,6 @@ the operator (`lineage`, see identity.py). The restore writes it to the data dir
 new or wiped, queries the other configured nodes for the lineage before it creates its directory. It then waits for the
 leader's snapshot, because a restored cluster does not start empty."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import logging
@@ -271,7 +269,7 @@ def _query_lineage(
         lineage = status.get("lineage", "")
         if isinstance(lineage, str) and status.get("cluster_id") == format_id(config.cluster_id(lineage)):
             return RestoreIdResponse(peer.name, lineage)
-    except (OSError, ValueError, AttributeError):
+    except OSError, ValueError, AttributeError:
         pass
     return None
 

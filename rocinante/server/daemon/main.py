@@ -5,8 +5,6 @@ a signal. SIGTERM and SIGINT trigger a graceful shutdown: the node transfers lea
 closes, and exits with status 0. A second such signal terminates the process immediately. SIGHUP reloads the
 configuration."""
 
-from __future__ import annotations
-
 import ctypes
 import logging
 import os
@@ -455,7 +453,7 @@ def tune_allocator() -> bool:
     zeroed page by page. With flow batches, this costs 15% of a node's CPU time."""
     try:
         mallopt = ctypes.CDLL(None).mallopt
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return False
     mallopt.argtypes, mallopt.restype = (ctypes.c_int, ctypes.c_int), ctypes.c_int
     # Either call also disables glibc's dynamic adjustment of both thresholds.

@@ -7,8 +7,6 @@ the reason. The other files are still applied, because revoking a stolen token m
 Some YAML options take effect at runtime (SIGHUP), and others require a restart (see `plan_reload`). Every reload lists
 the latter again until the node restarts, because the file is compared with the running configuration."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields, is_dataclass, replace

@@ -4,8 +4,6 @@ or loads its data.
 `/livez` returns 200, so that a supervisor does not kill a node that is only waiting. All other paths return 503 with
 the reason, so that load balancers send no clients to it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

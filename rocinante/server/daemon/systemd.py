@@ -1,7 +1,5 @@
 """systemd integration: service notifications (sd_notify(3)) and structured logging to the journal."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys
@@ -124,7 +122,7 @@ class JournalHandler(logging.Handler):
     def _send(self, pairs: JournalFields, text: str) -> None:
         try:
             self._transport.send(list(pairs.items()))
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             print(text, file=sys.stderr)
 
     def _build_fields(self, record: logging.LogRecord) -> dict[str, str | int]:
@@ -150,5 +148,5 @@ def create_journal_handler() -> JournalHandler | None:
     """Returns a `JournalHandler` if stderr is connected to the journal, and otherwise None."""
     try:
         return JournalHandler() if check_journal_stream() else None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

@@ -4,8 +4,6 @@ also copies the replicated key prefixes from the leader's configuration into the
 Taking over or deleting a large table takes longer than a client's request timeout. A call therefore returns after a few
 seconds with the numbers of processed and remaining flows, and the client repeats it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Decides when a link requests the keys and stick entries again that it has skipped for lack of capacity."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

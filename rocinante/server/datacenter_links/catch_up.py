@@ -3,8 +3,6 @@
 Until it has, `/readyz?links` fails, so that the site announces no routes, and the *gate* rejects the requests with
 `await_links`, so that no affinity acts on a stale replica. These are the rules G1 to G3 of docs/internals/links.md."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

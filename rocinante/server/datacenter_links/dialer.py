@@ -3,8 +3,6 @@
 To wait for a write, a node sends a `Reached` request to a node of the remote datacenter, which responds once the write
 has been applied."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import Future
 from functools import partial

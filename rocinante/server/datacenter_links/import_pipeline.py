@@ -4,8 +4,6 @@ Each command carries the link position that it expects in the state machine, and
 machine therefore applies them in order or not at all, and several can be in flight. If a stream, a command or the
 leader fails, the next stream resumes from the position in the state machine."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Sequence

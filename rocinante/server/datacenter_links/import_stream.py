@@ -4,8 +4,6 @@ leader.
 `subscriber.py` uses it to follow another datacenter, and `replica_fetcher.py` to copy a replica of the local flows
 once. docs/internals/links.md has the state table."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from abc import ABC, abstractmethod

@@ -5,8 +5,6 @@ All methods except `link_statuses` and `control_link` run on the driver's event 
 sends the status of its inbound links to the other nodes along with its own status, and every node does the same for the
 datacenters that replicate from it. Any node can therefore report all links."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping

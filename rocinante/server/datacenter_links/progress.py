@@ -1,7 +1,5 @@
 """Metrics of an inbound link: its state, counters, replication lag, and the clock skew of the source."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

@@ -5,8 +5,6 @@ Each replica with changes that this cluster lacks is pulled under a temporary or
 and receives no full sync until then. A replica has no known position if its first full sync was interrupted. It is
 pulled only by a cluster that has just started empty or from a backup, and its flows are only added."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

@@ -1,8 +1,6 @@
 """Copies another datacenter's replica of the local flows into a temporary origin, from which `recovery.py` merges
 it."""
 
-from __future__ import annotations
-
 import logging
 
 from rocinante.config import ClusterConfig, DatacenterConfig

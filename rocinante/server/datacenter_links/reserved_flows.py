@@ -4,8 +4,6 @@ may have skipped (rules C3 and C4 in docs/internals/links.md).
 An import command has one limit for all its flows. The leader moves those that fit into the reserve
 (`tables/session_reserve.py`) to a second command without a limit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,8 +1,6 @@
 """Expires the replicated keys whose leases belong to a retired datacenter, which is one that is no longer configured.
 Runs on the leader."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

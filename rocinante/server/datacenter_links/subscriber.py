@@ -2,8 +2,6 @@
 
 It selects a node of the source, reconnects after failures, verifies the replica, and reports the state of the link."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Final, NoReturn

@@ -1,8 +1,6 @@
 """Tracks the datacenters that replicate from this node (subscribers) and their positions. Used on the event loop
 unless noted otherwise."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping

@@ -8,8 +8,6 @@ subscriber freezes its replica once it has applied the stream up to the mark. Bo
 On a direct link, each round also compares a slice of the keys and stick entries
 (`state/datacenter_links/shared_digest.py`)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

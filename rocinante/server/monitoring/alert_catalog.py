@@ -4,8 +4,6 @@ to diagnose or fix it.
 The impact and the command are added when the health summary is built, so alerts reported by nodes of another release
 get the same texts."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from dataclasses import replace

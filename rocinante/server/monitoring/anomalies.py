@@ -3,8 +3,6 @@
 Every node runs the comparison, so that the web UI of any node shows the anomalies and a new leader already has the
 baseline. The leader reports backends whose flow count has surged, and changes of the busiest backend."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from statistics import median

@@ -5,8 +5,6 @@ records a change at once. Any other node records it a little later, unless the e
 therefore lost with a leader, and replaying the log repeats none. If two nodes do record one, `deduplicate_events`
 shows the first."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence

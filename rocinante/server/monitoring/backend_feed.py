@@ -6,8 +6,6 @@ IPv6 key, without Python code per flow. Each user of the index first reads the n
 That takes as long as there are changes, so the event loop and the threads `apply` and `housekeeping` never use the
 index. Reading the records locks the state machine for only one chunk at a time."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable, Iterator, Sequence

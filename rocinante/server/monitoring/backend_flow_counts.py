@@ -4,8 +4,6 @@ One scan of the whole table serves all backends of a request. In a large table, 
 connections is reused for some seconds, which can only delay the end of its drain. **A result without connections is
 never reused**, because it may let the backend be stopped."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field

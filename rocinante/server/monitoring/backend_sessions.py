@@ -1,7 +1,5 @@
 """Counts the sessions of backends for one request, and decides whether a backend is safe to stop."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Reads the status of the application's backends from the index of their records and from the flows."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -346,7 +344,9 @@ class BackendDirectory:
         uses = (find_remaining_use(backend, evidence, with_unlisted=query.with_unlisted) for backend in backends)
         kinds = {balancer.report.kind for balancer in service.balancers.values() if balancer.is_live}
         is_forwarded = bool(kinds) and kinds <= {CONNTRACK_AGENT, IPVS_AGENT, PYTHON_BALANCER}
-        return status, [item._replace(is_forwarded=is_forwarded) for item in map(_combine_findings, sources, uses)]
+        return status, [
+            item._replace(is_forwarded=is_forwarded) for item in map(_combine_findings, sources, uses, strict=False)
+        ]
 
     def _with_history(self, service: str, backend: BackendStatus) -> BackendStatus:
         history = self._history.get((service, backend.address))

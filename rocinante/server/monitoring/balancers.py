@@ -12,8 +12,6 @@ A balancer that stops reporting is listed as silent, unless that is no evidence 
 - The operator has said that it is gone (`backend forget`).
 - This node missed a batch since its last report, which may have said that it closed."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Limits, thresholds and intervals of the monitoring package."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.limits import KIB

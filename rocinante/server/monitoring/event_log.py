@@ -7,8 +7,6 @@ replicated log.
 
 The files contain one JSON event per line. Corrupt lines, such as one truncated by a power failure, are skipped."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os
@@ -17,7 +15,6 @@ from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from rocinante.files import write_file_atomically
@@ -34,7 +31,7 @@ class EventBatch(NamedTuple):
     """A batch of events that is sent to peers in a health report."""
 
     events: tuple[ClusterEvent, ...] = ()
-    previous_ms: Mapping[int, int] = MappingProxyType({})
+    previous_ms: Mapping[int, int] = frozendict()
     """For each node, the time of the event that precedes its first one in `events`."""
 
 
@@ -247,7 +244,7 @@ def _parse_event_line(line: bytes) -> ClusterEvent | None:
             log_index=int(item.get("log_index", 0)),
             **text_fields,
         )
-    except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
+    except ValueError, KeyError, TypeError, OverflowError, RecursionError:
         return None
     fits_message = 0 <= event.node < 1 << 64 and 0 <= event.log_index < 1 << 64
     return event if 0 < event.at_ms < _TIME_MS_MAX and fits_message else None

@@ -1,8 +1,6 @@
 """Shares one failover check among the metrics and the callers that poll, so that they take a bounded share of the CPU
 time however large the fleet is. A small deployment's result is at most a fraction of a second old."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Container

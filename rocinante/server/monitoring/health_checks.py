@@ -7,14 +7,11 @@ node cannot determine is also an alert, at level `unknown`: a peer that does not
 `alert_catalog.py` holds the texts for each kind of alert. `AlertTracker` remembers when each alert started, and
 produces events when it starts and when it is resolved."""
 
-from __future__ import annotations
-
 import math
 import shlex
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from rocinante.error_fragments import NotReadyCause, PeerRejection
@@ -139,7 +136,7 @@ def check_node(
     status: NodeStatus,
     load: SustainedLoad,
     now_ms: int,
-    failure_messages: Mapping[int, str] = MappingProxyType({}),
+    failure_messages: Mapping[int, str] = frozendict(),
     directory: str = "",
     unheard_peers: Sequence[ObservedPeerStatus] = (),
 ) -> list[Alert]:

@@ -3,8 +3,6 @@
 A report from a newer release may contain unknown alerts, metrics or levels; only the known ones are used. A report that
 is malformed or too large is treated as absent."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,8 +1,6 @@
 """Groups the events of all nodes into incidents. An incident records when an alert started, when it was resolved, and
 how often it recurred."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import replace

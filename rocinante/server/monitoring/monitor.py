@@ -5,8 +5,6 @@ query, and every five seconds otherwise. It collects the node's metrics, evaluat
 the health report for the peers. The methods of `ClusterMonitorInterface` only read, and may be called from any
 thread."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading
@@ -15,7 +13,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from types import MappingProxyType
 from typing import Final
 
 from rocinante.files import write_file_atomically
@@ -415,7 +412,7 @@ class ClusterMonitor:
             self._record_event(transition.alert.kind, transition.level, transition.text, transition.alert.subject)
 
     def _evaluate_own_alerts(
-        self, status: NodeStatus, now_ms: int, failure_messages: Mapping[int, str] = MappingProxyType({})
+        self, status: NodeStatus, now_ms: int, failure_messages: Mapping[int, str] = frozendict()
     ) -> list[Alert]:
         directory = str(self._directory.parent) if self._directory else ""
         unheard = self._pauses.list_unheard_peers(status, self._env.monotonic())

@@ -3,8 +3,6 @@
 A node scans its flows only on request, and shares the result among all callers. Each response sets a polling interval,
 which limits both the time spent on scans and the rate of requests."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Mapping

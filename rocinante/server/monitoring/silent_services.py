@@ -7,8 +7,6 @@ raises none.
 No report can arrive while the cluster has no leader or this node is not running. Afterwards, a silence is only
 `unknown` until the balancers have had time to reconnect."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Collects a node's metrics. They are also sent to its peers, and every node keeps them for a day."""
 
-from __future__ import annotations
-
 import math
 import os
 import resource
@@ -118,7 +116,7 @@ class NodeMetricsCollector:
         if self.measures_process:
             try:
                 metrics["memory_bytes"] = int(Path("/proc/self/statm").read_text().split()[1]) * _PAGE_BYTES
-            except (OSError, ValueError, IndexError):
+            except OSError, ValueError, IndexError:
                 pass  # not running on Linux
         if self.directory is not None:
             try:

@@ -3,8 +3,6 @@
 Each node stores its own metrics and those that its peers report, so the web UI of any node can show every node, even
 one that has stopped. The series of a node has a gap for any time when it was not running."""
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

@@ -5,8 +5,6 @@ the backend's address. An entry with any other name could belong to any backend:
 server's check yet, and HAProxy falls back on the server's number for a name that it does not know. All sessions in such
 a table are unknown."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 Tables of up to `EXACT_FLOWS_MAX` flows are counted exactly. For larger tables the numbers are estimates, accurate to a
 few tenths of a percent of all flows. Current byte rates are computed from the counters of two samples."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

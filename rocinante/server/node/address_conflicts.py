@@ -4,8 +4,6 @@ After a takeover, the last report of the previous holder still names the address
 long its host has held it, and only periods that overlap are a conflict. Agents report only to their own cluster, so
 the same address in another datacenter is never compared."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -1,8 +1,6 @@
 """Metrics for this host's scheduled backups, read from the files of rocinante-backup.timer and
 rocinante-backup.service."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final
@@ -22,7 +20,7 @@ def collect_backup_metrics(
     counts as no backup."""
     try:
         history = read_history(history_path)
-    except (FailedPrecondition, OSError):
+    except FailedPrecondition, OSError:
         history = BackupHistory()
     backups = history.for_datacenter(cluster, datacenter)
     return {

@@ -5,8 +5,6 @@ member list and an empty state. The membership is therefore stored with the data
 receives a snapshot first. A node writes this snapshot at every start until it has a history. From then on, the YAML no
 longer decides who is a member."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,8 +1,6 @@
 """Limits and intervals of the node package. Each name includes its unit. Limits shared by several packages are in
 rocinante/limits.py."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, KIB, MIB

@@ -1,8 +1,6 @@
 """Terminates a node after a fatal error, such as a disk failure or the crash of an essential thread. The node first
 sends the reason to its peers, so that their web UIs can display it."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

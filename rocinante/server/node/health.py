@@ -10,8 +10,6 @@ event loop, are local. They identify the cause, and if they stay stalled the nod
 
 The thread only reads counters that the activities maintain anyway, so it adds no overhead to requests."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterable

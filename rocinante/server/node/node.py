@@ -3,8 +3,6 @@
 `Node` is constructed from the result of `load_node_storage`. `start` starts its threads. To shut it down, call `drain`,
 `leave` and `close`, in that order."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator, Sequence

@@ -5,8 +5,6 @@ machine that applies the log.
 to one created later does so through an `on_*` callback attribute. The replica is *not ready* until it has applied all
 entries that were committed before it started."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future

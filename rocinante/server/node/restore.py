@@ -7,8 +7,6 @@ clients have seen later values. The new cluster therefore skips a range of revis
 of any new cluster (consensus/recovery.py), so it is safe to restore one of them again after the others have made
 progress."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager

@@ -4,8 +4,6 @@ The metrics are counters and gauges, keyed by their Prometheus name without the 
 `NodeInterface.metrics`). The functions read the components without taking their locks, which is safe because counters
 only increase."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from dataclasses import replace

@@ -4,8 +4,6 @@ The channel connects, sends a `Hello`, and keeps the stream open until it fails.
 jittered delay. Each channel has its own connection, so a large append blocked by flow control never delays a heartbeat.
 Messages that had to wait for flow control are sent in one batch."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

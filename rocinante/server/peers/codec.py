@@ -6,8 +6,6 @@ Entry data is encoded once, when it is proposed, and is transmitted unchanged. `
 Entries can be several megabytes in size. Their data is never stored in a protobuf object, which would copy it three
 times per peer. Instead, `encode_message` and `encode_batch` return the bytes in chunks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Limits and timeouts of the peer transport. Limits shared with other packages are in rocinante/limits.py."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.limits import MIB

@@ -4,8 +4,6 @@
 forwarded requests and their responses use the append channel. Heartbeats, votes and other small, urgent messages use
 the heartbeat channel."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,8 +1,6 @@
 """Applies the LINK_* commands (`commands.py`), which import data from other datacenters. Each command either takes
 effect completely, or raises an error and changes nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

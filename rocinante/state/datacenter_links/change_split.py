@@ -3,8 +3,6 @@
 All writes, deletions and expiry notes of a key stay in one part, in their order. The parts are therefore independent of
 each other."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 

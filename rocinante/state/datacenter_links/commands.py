@@ -23,8 +23,6 @@ endian.
 The command that carries the data also advances the link's position, and takes effect only if the link is at the
 expected position. A duplicate command, or one from a deposed leader, therefore changes nothing."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable
 from enum import IntEnum, IntFlag

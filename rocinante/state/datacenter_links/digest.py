@@ -4,8 +4,6 @@ Both sides freeze the origin's rows at the same link position, and hash them whi
 between the two sides, so the digest is a sum of hashes for each of `BUCKETS` key buckets. Each side expires flows
 independently, so flows that expire before an agreed time are excluded."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Final

@@ -6,8 +6,6 @@ because the source's table also holds only the last state of each flow. An inter
 also ends older records of the flow in other origins. Large packed batches in which few flows can repeat are left
 unchanged, because coalescing them would cost more than all other processing of them."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager

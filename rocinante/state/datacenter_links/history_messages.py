@@ -1,7 +1,5 @@
 """Converts replica descriptions and epoch positions (`tables/replication_history.py`) to and from protobuf messages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from rocinante.pb.v1 import link_pb2 as pb

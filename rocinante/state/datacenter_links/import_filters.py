@@ -1,8 +1,6 @@
 """Selects the flow records that a subscriber imports from a batch: those for which it has capacity, and those that a
 recovering source may replace (rules C1 and R7 in docs/internals/links.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import compress

@@ -12,8 +12,6 @@ Recovered rows stay marked until they are written again, so that a more recent r
                   | row range (except for FINISH)
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final
 

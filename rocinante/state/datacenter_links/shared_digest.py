@@ -4,8 +4,6 @@ Unlike a flow replica, shared data equals the source's at no log position, so no
 sum of its items' versions. A bucket that differs twice, while neither side has changed it and all earlier writes have
 been delivered, differs permanently. One digest covers a bounded slice of the data, and successive ones cover all."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from typing import Final

@@ -5,8 +5,6 @@ The latest changes are kept in an in-memory overlay (`overlay.py`) on top of a b
 versions. With `storage: memory`, the overlay holds all keys and the base store is empty. `DiskBackend` uses the disk as
 its base store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final, NamedTuple, Protocol

@@ -8,8 +8,6 @@ again, including after a restart, `run_key_reload_step` loads them back.
 Threading: the apply thread modifies the backend while holding the state machine lock. One other thread at a time
 performs disk I/O without the lock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 

@@ -19,8 +19,6 @@ The record at a given position always has the same content, even when log entrie
 restart. A read at a given revision is therefore correct whether the store has all, none or (after a power failure) some
 of the records of later revisions."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice, pairwise, starmap

@@ -1,8 +1,6 @@
 """Factories for etcd's errors. Messages and codes match etcdserver/api/v3rpc/rpctypes/error.go so that etcd clients
 recognize them. Each call creates a new exception."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

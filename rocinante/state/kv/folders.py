@@ -4,8 +4,6 @@ delimiter after the prefix.
 The range is scanned once. A folder that extends past the current chunk is counted and skipped instead, so the cost of a
 folder does not grow with its keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import groupby, islice

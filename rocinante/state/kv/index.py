@@ -1,7 +1,5 @@
 """In-memory indexes that look up key versions by key, range and revision, and count the keys in a range."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence
@@ -93,7 +91,9 @@ class KeyIndex:
     def _add_tombstones(self, changes: Sequence[tuple[bytes, Version, object]]) -> None:
         """Appends a tombstone to each of the given live keys."""
         keys = [change[0] for change in changes]
-        deque(map(list.append, map(self.versions.__getitem__, keys), map(_get_version, changes)), maxlen=0)
+        deque(
+            map(list.append, map(self.versions.__getitem__, keys), map(_get_version, changes), strict=False), maxlen=0
+        )
         keys.sort()
         start, stop = self.live.bisect_left(keys[0]), self.live.bisect_right(keys[-1])
         if stop - start == len(keys) >= len(self.live) // _REBUILD_DIVISOR:  # the keys form a contiguous range

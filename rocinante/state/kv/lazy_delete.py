@@ -10,8 +10,6 @@ applied to the backend in transaction order.
 
 Only reads of the current state go through this layer. Snapshots and history reads complete the deletion first."""
 
-from __future__ import annotations
-
 import gc
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence

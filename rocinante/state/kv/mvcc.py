@@ -5,8 +5,6 @@ A store starts at revision 1. Every write that changes something (a put, a delet
 revision `main`, whose changes are numbered by `sub`. Before `commit`, the changes are visible to reads at
 `read_revision` and can be undone with `rollback`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
@@ -209,7 +207,7 @@ class KvStore:
         return self._apply_deletion(prepared)
 
     def _prepare_deletion(self, keys: list[bytes], latest: list[Version]) -> _PreparedDeletion:
-        previous_versions = map(self._previous_versions.setdefault, keys, latest)
+        previous_versions = map(self._previous_versions.setdefault, keys, latest, strict=False)
         changes = build_deletions(keys, previous_versions, self.revision + 1, self.next_sub_revision)
         size = 2 * (sum(map(len, keys)) + VERSION_OVERHEAD_BYTES * len(keys))
         size += sum([len(version.value or b"") for version in latest])

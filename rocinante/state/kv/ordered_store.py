@@ -1,7 +1,5 @@
 """The interface of an ordered store of byte-string keys and values. `storage/leveldb.py` implements it with LevelDB."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

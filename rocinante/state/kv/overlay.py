@@ -1,8 +1,6 @@
 """In-memory overlay of key changes, indexed by key and by revision. It sits on top of the on-disk store, which holds
 the earlier versions."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import islice, repeat

@@ -7,8 +7,6 @@ the background. Client sessions also store the result without them, so a retry r
 The values are read before the deletion to check that they fit in a response. Concurrent changes up to the deletion's
 revision are merged in afterward."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Final

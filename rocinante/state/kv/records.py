@@ -1,7 +1,5 @@
 """Binary layouts and codecs for the on-disk key records that `disk_layout.py` describes."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from typing import Final

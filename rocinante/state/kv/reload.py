@@ -1,7 +1,5 @@
 """Reloads the keys of a small on-disk store into memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice
 

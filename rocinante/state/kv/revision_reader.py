@@ -6,8 +6,6 @@ which acquires the lock for each chunk and prevents compaction from removing ver
 `read_events_since` and `read_changed_keys` read the history, for resuming watches and for readers that need to bring an
 earlier result up to date."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from functools import partial

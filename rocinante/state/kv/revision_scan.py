@@ -1,8 +1,6 @@
 """Iterates over key versions in revision order, as etcd's database stores them. Only their positions are kept in
 memory, and the versions are reread on each pass."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple

@@ -6,13 +6,11 @@ checks raise InvalidArgument.
 Reading a protobuf field costs about as much as a function call, so the checks of writes return the fields that they
 have read, as plain tuples that `writer.py` executes."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sized
 from itertools import chain
 from operator import eq, gt, lt, ne
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
 
@@ -61,7 +59,6 @@ _COMPARE_OPERATORS: Final = {
 }
 _SORT_ORDERS: Final = frozenset(rpc_pb2.RangeRequest.SortOrder.values())
 _SORT_TARGETS: Final = frozenset(rpc_pb2.RangeRequest.SortTarget.values())
-_M = TypeVar("_M", bound=Message)
 
 
 class Footprint:
@@ -76,7 +73,7 @@ class Footprint:
         self.has_ranges = self.has_leases = False
 
 
-def parse_request(message: type[_M], body: bytes | memoryview) -> _M:
+def parse_request[M: Message](message: type[M], body: bytes | memoryview) -> M:
     """Parses a protobuf request. The error omits protobuf's own message, which can differ between library versions,
     because outcomes must be identical on all nodes."""
     try:

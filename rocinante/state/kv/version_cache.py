@@ -1,7 +1,5 @@
 """In-memory cache of the latest version of keys that are only on disk."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Basic types and helpers shared by the key-value store: key versions, changes and key ranges."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext

@@ -4,8 +4,6 @@ Changes to single keys stay in the batch, where later reads of single keys find 
 revision) needs the store, so the batch first commits the finished writes and hands over the changes of the current
 one. That write is then committed alone."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 

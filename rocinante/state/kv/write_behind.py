@@ -3,8 +3,6 @@
 The apply thread queues changes. One other thread at a time performs the I/O, without a lock. Each counter is modified
 by only one of the two threads."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple

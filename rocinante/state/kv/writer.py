@@ -4,8 +4,6 @@ either takes full effect, or fails and changes nothing.
 All comparisons of a transaction, including those of nested transactions, see the state before the transaction. Each
 operation sees the effects of the preceding operations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from typing import NoReturn

@@ -1,7 +1,5 @@
 """Exports replicated keys to other datacenters, either as incremental changes or as a full sync of a prefix."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial

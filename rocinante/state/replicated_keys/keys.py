@@ -1,8 +1,6 @@
 """The replication state of the keys that are shared between datacenters, and the stamps of local writes. `merge.py`
 resolves the writes of other datacenters against it."""
 
-from __future__ import annotations
-
 import gc
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping

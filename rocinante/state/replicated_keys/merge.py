@@ -6,8 +6,6 @@ up to which it has merged that writer's writes (K2 in docs/internals/links.md). 
 key is missing locally, the key has since been deleted. The write is therefore ignored, whichever datacenter sends
 it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 

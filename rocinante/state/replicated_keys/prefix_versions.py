@@ -1,7 +1,5 @@
 """Version stamps (timestamps and version vectors) and tombstones of the keys under one replicated prefix."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from copy import copy

@@ -1,8 +1,6 @@
 """Encodes and decodes the snapshot sections for replicated keys. Their layouts are documented in
 `state/snapshot/format.py`."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from typing import Final

@@ -14,8 +14,6 @@ The payload of a change of kind KEYS (`state/datacenter_links/commands.py`) is o
 `seen` is 0 if the frame has no progress information for that writer. The lease is sent only to subscribers that ask
 for it (cluster version 6)."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum

@@ -6,14 +6,12 @@ rows before overwriting them (`tables/rows.py`). It holds the state machine lock
 A node's local snapshot refers to the keys on its disk instead of containing them: the STORED, BLOCKS and LEASED
 sections replace the VERSIONS sections. For a follower or a backup, `inline_key_versions` puts the versions back."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from hashlib import blake2b
 from itertools import chain, islice
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -77,13 +75,12 @@ _SECTION_BYTES: Final = 256 * 1024
 """Target size of a snapshot section that contains small records."""
 
 _Section = tuple[int, bytes]
-T = TypeVar("T")
 
 
 class KeyScanWrapper(Protocol):
     """A function that wraps the iterator of a key scan, for example to throttle or cancel it."""
 
-    def __call__(self, items: Iterable[T], /) -> Iterator[T]: ...
+    def __call__[T](self, items: Iterable[T], /) -> Iterator[T]: ...
 
 
 class FrozenState:

@@ -6,8 +6,6 @@
 All numbers are big endian. The content depends only on the state and not on how it is split into chunks, so equal
 states have equal digests."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from enum import IntEnum

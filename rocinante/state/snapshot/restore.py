@@ -1,8 +1,6 @@
 """Rebuilds the replicated state from snapshot content (`format.py` defines the layout). All content is validated, and
 nothing from an incomplete snapshot is used."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -10,8 +10,6 @@
 From cluster version 3 on, the highest bit of a put's `now` may be set, in which case `u64 seen` follows it. A clear may
 also carry timestamps, in which case it removes only entries that still have theirs."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from functools import lru_cache

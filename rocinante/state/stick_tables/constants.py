@@ -1,7 +1,5 @@
 """Limits and intervals for replicated stick tables. Each name includes its unit."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.stick_tables import constants as stick_constants

@@ -9,8 +9,6 @@ Names are encoded as in `commands.py`. A missing batch means that the table was 
 The timestamp determines the last write of an entry, so it is safe for a change to arrive twice or late, and for a full
 sync to be repeated."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple

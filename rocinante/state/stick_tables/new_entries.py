@@ -5,8 +5,6 @@ on every request and would bring the cleared data back. That does not hold for a
 that a client has set unconditionally. Only the writing datacenter can distinguish them. When it receives a clear, it
 reissues its later new entries with timestamps above the clear's, which every release accepts as ordinary writes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -4,8 +4,6 @@ Each method holds the state machine lock for a bounded time, so entries may be w
 A listing includes every entry that exists from its first page to its last. Entries added or removed in between may or
 may not be included."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
@@ -247,7 +245,7 @@ def _resolve_cursor(
             row, length = _CURSOR.unpack_from(cursor)
             definition = cursor[_CURSOR.size : _CURSOR.size + length]
             resume_at = (definition, cursor[_CURSOR.size + length :].decode())
-        except (struct.error, UnicodeDecodeError):
+        except struct.error, UnicodeDecodeError:
             raise InvalidArgument("cursor", "is not a cursor returned by a previous list request") from None
     for store in stores:
         table_id = (store.definition, store.source)

@@ -16,8 +16,6 @@ The timestamps of clears are multiples of `CLEAR_STAMP_STEP_US`. The timestamp o
 therefore identifies that clear, which later writers must have seen. `new_entries.py` describes which writes of other
 datacenters survive a clear that they had not seen."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any, Final, NamedTuple
 

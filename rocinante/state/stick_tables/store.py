@@ -3,8 +3,6 @@
 The last write of an entry wins. Its timestamp (`stamp`) is in microseconds and is greater than all earlier timestamps
 in its table, so datacenters that merge their tables agree on which write is last."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ Every entry of the old log has a CRC and an index, metadata records store the lo
 stores the number of acknowledged writes. A corrupt or truncated log is therefore rejected. `repair_db` is never
 called."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from pathlib import Path

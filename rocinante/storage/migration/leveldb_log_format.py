@@ -12,8 +12,6 @@ Each crc is zlib's CRC-32 of all following bytes. Every batch updates "m/bounds"
 
 `record_format.py` defines the identity and the snapshot metadata."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 from zlib import crc32

@@ -11,8 +11,6 @@ Each node is a child process that dies with this process, as in `rocinante dev`,
 range. Leaving the `with` block kills the nodes. They use the default configuration, except that the flow table is large
 enough for every benchmark."""
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

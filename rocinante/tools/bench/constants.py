@@ -1,7 +1,5 @@
 """Limits, timeouts and polling intervals of the benchmarks."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.errors import InvalidArgument

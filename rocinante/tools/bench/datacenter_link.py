@@ -8,8 +8,6 @@ transfers the entire table again.
 The mirror latency is the time from the start of a single write in dc1 until a mirror in dc2 has the flow. Both
 datacenters are on the loopback interface, so it excludes the network delay."""
 
-from __future__ import annotations
-
 import time
 from contextlib import ExitStack
 from dataclasses import replace

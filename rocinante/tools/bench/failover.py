@@ -10,8 +10,6 @@ until after the last one. The report has two correctness counters:
 The gap of a round is the longest time without an acknowledgment between the kill and the restart of the killed node.
 The gap while that node rejoins is reported separately."""
 
-from __future__ import annotations
-
 import itertools
 import statistics
 import threading

@@ -5,8 +5,6 @@ open loop (see load.py). Failed batches are retried only when preloading a table
 due but not sent before the end, contributes its waiting time to the latency. Each record is stamped with the scheduled
 time of its batch (`payloads.time_to_stamp`). Requests are prepared before the load starts."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from array import array

@@ -12,8 +12,6 @@ namespace:
 
 Each connection produces the three conntrack events of a TCP handshake."""
 
-from __future__ import annotations
-
 import select
 import sys
 import time

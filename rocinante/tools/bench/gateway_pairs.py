@@ -1,8 +1,6 @@
 """The two systems that the gateway benchmarks compare: an active and a standby gateway that replicate their connections
 with the conntrack agent, or with conntrackd."""
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

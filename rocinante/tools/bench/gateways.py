@@ -7,8 +7,6 @@ For each system it measures:
 - the duration of the takeover, which installs these connections in the other kernel
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import time

@@ -7,8 +7,6 @@ fixed time and reads the nodes' metrics before and after.
 A benchmark consists of a load (the jobs of a `WorkerPool`) and a report. `MeasuredCluster.measure` lets the load warm
 up and returns the measured interval. Only work done in that interval counts."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

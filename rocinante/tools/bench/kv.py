@@ -2,8 +2,6 @@
 
 Times are in seconds unless a name ends in `_ms`. Sizes are in bytes."""
 
-from __future__ import annotations
-
 import os
 import random
 from dataclasses import dataclass, replace

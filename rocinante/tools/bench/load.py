@@ -8,8 +8,6 @@ Calls are not retried: a failure is counted by status, and its client pauses bri
 parsing and checking the response. Channels use `rocinante.net` instead of the gRPC library because the load shares the
 CPUs with the nodes under test."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from array import array
@@ -18,7 +16,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
 from itertools import takewhile
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 import numpy as np
 
@@ -32,7 +30,6 @@ from rocinante.net.tokens import env_token_metadata
 from rocinante.tools.bench.constants import BENCH_CALLS_MAX, BENCH_ERROR_PAUSE_S, BENCH_OPEN_LOOP_IN_FLIGHT_MAX
 from rocinante.tools.bench.stats import LatencySummary, MeasuredInterval, summarize_latency
 
-ResponseT = TypeVar("ResponseT")
 _MERGE_BY_MAX: Final = frozenset({"seconds", "begun"})
 """Fields that are merged across concurrent processes by taking the maximum instead of the sum."""
 
@@ -44,7 +41,7 @@ class LoadChannel:
         self._transport = transport
         self._metadata = env_token_metadata()
 
-    async def unary_call(
+    async def unary_call[ResponseT](
         self, path: str, request: bytes, parse: Callable[[bytes], ResponseT], timeout_s: float
     ) -> ResponseT:
         return parse(await self._transport.unary_call(path, request, self._metadata, timeout_s=timeout_s))
@@ -67,8 +64,7 @@ async def open_channels(endpoints: Sequence[str], timeout_s: float) -> list[Load
     return [LoadChannel(channel) for channel in channels if isinstance(channel, GrpcClientProtocol)]
 
 
-ChannelT = TypeVar("ChannelT")
-SendCall = Callable[[ChannelT, int, float], Coroutine[Any, Any, bool]]
+type SendCall[ChannelT] = Callable[[ChannelT, int, float], Coroutine[Any, Any, bool]]
 """A coroutine function that sends one call, given its channel, sequence number and scheduled time, and returns whether
 the response is correct. May raise `CallFailed`."""
 
@@ -131,7 +127,7 @@ def iter_call_numbers(seconds: float, max_calls: int = BENCH_CALLS_MAX) -> Itera
     return takewhile(lambda _: time.monotonic() < deadline_s, range(max_calls))
 
 
-async def run_closed_loop(
+async def run_closed_loop[ChannelT](
     calls: CallStats,
     send_call: SendCall[ChannelT],
     numbers: Iterator[int],
@@ -155,7 +151,7 @@ async def run_closed_loop(
         await asyncio.gather(*(run_client(channels[number % len(channels)]) for number in range(clients)))
 
 
-async def run_open_loop(
+async def run_open_loop[ChannelT](
     calls: CallStats,
     send_call: SendCall[ChannelT],
     numbers: Iterator[int],

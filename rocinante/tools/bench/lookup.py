@@ -3,8 +3,6 @@
 Each process prepares requests with random keys from the table and a configurable fraction of missing keys. It checks
 that every response has the expected number of flows."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import partial

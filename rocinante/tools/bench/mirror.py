@@ -5,8 +5,6 @@ record when each write reaches them. The delay is the time from the writer's ack
 batch, or 0 if the mirror had it first. This is the delay that an application sees if it writes in one process and reads
 in another."""
 
-from __future__ import annotations
-
 import time
 from array import array
 from collections.abc import Callable, Sequence
@@ -14,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import numpy as np
 import psutil
@@ -33,7 +31,6 @@ from rocinante.tools.bench.stats import BenchReport, MeasuredInterval, select_fi
 from rocinante.tools.bench.worker_pool import WorkerJobControl, WorkerPool
 from rocinante.tools.dev.layout import ADDRESS
 
-T = TypeVar("T")
 _BENCH_FLOWS: Final = FlowSelection(zone=constants.BENCH_ZONE)
 _REDIS_BATCH: Final = 1_000
 """Number of records per Redis write."""
@@ -76,7 +73,7 @@ def random_keys(flows: int) -> tuple[list[bytes], list[bytes]]:
     return keys, [chunk[offset : offset + width] for chunk in keys for offset in range(0, len(chunk), width)]
 
 
-def time_per_call_s(
+def time_per_call_s[T](
     function: Callable[[Any], object],
     arguments: Sequence[T],
     seconds: float,

@@ -3,8 +3,6 @@
 A benchmark is a function that returns a report. Its parameters are the options of its subcommand, and its docstring is
 the help text, with the examples at the end. `rocinante/cli/bench.py` builds the subcommands."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, NamedTuple
 
 from rocinante.tools.bench import constants

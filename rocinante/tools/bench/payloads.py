@@ -4,8 +4,6 @@ Each flow has a sequence number, and a given number and kind always produce the 
 in the `mark` field of all its records, by which a reader identifies the write. Batches are encoded like those of the
 client's writer: packed if they have enough records (client/writer/sender.py), otherwise plain."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum

@@ -15,8 +15,6 @@ combined.
 | `redis` | in one datacenter | none; the counters are stored in Redis |
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack

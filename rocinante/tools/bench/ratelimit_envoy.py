@@ -3,8 +3,6 @@
 Envoy responds to allowed requests itself, because an upstream server would take CPU time from the processes under
 test."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

@@ -1,8 +1,6 @@
 """Load generators for `rocinante bench limit`: HTTP requests to Envoy at a fixed rate, and rate limit requests to an
 agent in a closed loop."""
 
-from __future__ import annotations
-
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor

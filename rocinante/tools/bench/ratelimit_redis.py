@@ -4,8 +4,6 @@
 
 It issues INCRBY and EXPIRE for each request, which is the usual way to implement rate limits on Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -9,8 +9,6 @@ Snapshot: the leader takes a snapshot while it receives small batches at a fixed
 without an acknowledgment during the snapshot. An equally long interval before the snapshot is the baseline for the
 host's own pauses."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import replace

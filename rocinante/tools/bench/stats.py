@@ -3,8 +3,6 @@
 Percentiles use the nearest-rank method over all values. Node metrics are scraped from `/metrics`. A metric that a node
 does not export (on a platform without /proc) is omitted rather than reported as zero."""
 
-from __future__ import annotations
-
 import os
 import platform
 import sys

@@ -5,8 +5,6 @@ For each system it measures the latency of a single entry, the time to transfer 
 does not have, and the time to recover the table after a restart, which loses all entries. It also reports the memory of
 the agents."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import socket

@@ -1,8 +1,6 @@
 """`rocinante bench flows`: measures a cluster's flow write throughput and the resources that the writes use on each
 node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import product

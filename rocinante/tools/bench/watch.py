@@ -3,8 +3,6 @@
 The lag of a change is the time from its batch's scheduled send time (the stamp in its records) until the watcher has
 read it. It includes the commit latency, as it does for an application that waits for a change."""
 
-from __future__ import annotations
-
 import threading
 import time
 from array import array

@@ -9,8 +9,6 @@ Times come from `time.monotonic()`, which all processes on a host share, so the 
 afterward. Workers are spawned because gRPC must not be forked after its first use. Large pools are forked from a fork
 server that has only imported the modules."""
 
-from __future__ import annotations
-
 import itertools
 import multiprocessing
 import signal
@@ -100,7 +98,7 @@ class WorkerJobControl:
         self._pipe.send(("ready", None))
         try:
             self._pipe.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise ParentExited from None
         self.started_s = time.monotonic()
         threading.Thread(target=self._wait_for_stop, name="bench-control", daemon=True).start()
@@ -121,7 +119,7 @@ class WorkerJobControl:
         """Sets `stopping` when the parent sends any message or exits. Runs in the `bench-control` thread."""
         try:
             self.stop_value = self._pipe.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             pass
         self.stopping.set()
 
@@ -230,7 +228,7 @@ class WorkerPool(ChildProcessContext):
             worker = waiting[pipe]
             try:
                 kind, value = pipe.recv()
-            except (EOFError, ConnectionResetError):
+            except EOFError, ConnectionResetError:
                 worker.process.join()
                 raise Unavailable(f"{worker.process.name} exited with status {worker.process.exitcode}") from None
             if kind == "failed":

@@ -4,8 +4,6 @@ on exit.
 Everything runs in the main thread, because child processes die with the thread that started them (`pdeathsig.py`). Only
 status polling (`status_poller.py`) and leadership transfers, which wait for the cluster, use separate threads."""
 
-from __future__ import annotations
-
 import os
 import queue
 import signal

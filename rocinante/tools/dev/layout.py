@@ -14,8 +14,6 @@ Datacenters reach each other through the ports of `partition_proxy.py`. These po
 datacenter that connects to them and stay fixed as long as its data exists. Their target nodes are resolved at every
 start, so a single datacenter can be reset by deleting its directory."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

@@ -3,8 +3,6 @@
 On a terminal, this module does its own echo and line editing, because the live table is redrawn around the input
 line."""
 
-from __future__ import annotations
-
 import os
 import select
 import termios

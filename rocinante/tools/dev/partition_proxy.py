@@ -7,8 +7,6 @@ and new connections are closed immediately. The ports stay bound so that no othe
 All connections run on one event loop in the `forwarder` thread. If one end stops reading, data queues in the kernel and
 in this process, up to a small multiple of `BUFFER_BYTES`. The forwarder then stops reading from the other end."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading
@@ -111,7 +109,7 @@ class DatacenterLinkProxy:
             for stream_writer in writers:
                 stream_writer.close()
                 await stream_writer.wait_closed()
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             pass
         finally:
             for stream_writer in writers:

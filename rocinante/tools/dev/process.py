@@ -4,8 +4,6 @@ Each child runs in its own session, so Ctrl-C and a closing terminal reach only 
 children in order. A child is always killed when the launcher dies (`pdeathsig.py`). Children must be started from the
 launcher's main thread."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -4,8 +4,6 @@
 sessions through an affinity, and follows `rocinante backend drain` and `disable`. The visitors and backends have
 loopback addresses but no sockets, so only the cluster receives packets."""
 
-from __future__ import annotations
-
 import random
 import signal
 import socket

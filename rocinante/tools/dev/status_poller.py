@@ -1,8 +1,6 @@
 """Polls GET /v1/status on the nodes of a development cluster. Each node has its own thread (`status-node1`, …), so a
 hung node does not delay the others."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time
@@ -79,7 +77,7 @@ class NodeStatusPoller:
             response = client.get(self._url)
             response.raise_for_status()
             return self._parse_status(response.json(), self._fetch_links(client) if self._links_url else ())
-        except (httpx.HTTPError, ValueError, KeyError, TypeError):
+        except httpx.HTTPError, ValueError, KeyError, TypeError:
             # The node is not running or not ready to respond, or another program is listening on its port.
             self._previous_sample = None
             return None

@@ -2,8 +2,6 @@
 
 The views themselves are in `rocinante/cli/dev.py`: a live table on a terminal, and plain lines otherwise."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol

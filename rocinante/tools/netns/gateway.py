@@ -9,8 +9,6 @@ keepalived fails over the virtual addresses. Rocinante adds only the conntrack a
 The server can reach the user only through the gateway that translated the connection. IPv6 uses the same layout with
 fd00:1:: and fd00:2::. The gateway also forwards port 8080 of its LAN address to port 80 of the server."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final

@@ -3,8 +3,6 @@
 Every namespace name includes the PID of its creator, so concurrent runs do not interfere and a later run can remove the
 leftovers of a killed one. Processes die with the process that started them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The single-node cluster of a datacenter in a network namespace, and an operator's access to it."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -3,8 +3,6 @@ namespaces.
 
 Used by `rocinante bench conntrack`, by `make demo` (tests/e2e/demo) and by tests."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack

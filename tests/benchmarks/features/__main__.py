@@ -4,8 +4,6 @@ Each side uses its own client, command and nodes, with TLS and tokens. The sides
 The table has the medians of this checkout, each with the median of its ratios to the baseline, and the worst row first.
 A pattern selects the rows whose name it matches, for example `^keys`, or `list.*rest.*large`."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import re

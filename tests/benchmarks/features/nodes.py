@@ -1,7 +1,5 @@
 """The nodes of one side. This checkout's harness runs them, so that a baseline needs only its public interfaces."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from contextlib import ExitStack

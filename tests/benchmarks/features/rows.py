@@ -1,7 +1,5 @@
 """The table of features, and the measurement of one row."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import time

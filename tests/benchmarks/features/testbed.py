@@ -3,8 +3,6 @@
 Every flow, key, stick entry and backend has a number. A method `given_…` prepares the cluster and the inputs for an
 operation on `size` items, and returns the numbers that a correct operation results in."""
 
-from __future__ import annotations
-
 import json
 import os
 import ssl

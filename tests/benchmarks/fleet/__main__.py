@@ -53,8 +53,6 @@ docs/internals/benchmarks.md describes the method. Examples:
     release-cpu --baseline main --runs 1                                          before and after a change
     release-cpu --systems rocinante --rate 0 --runs 1 --rounds 1 --seconds 20     one long turn, for a profiler"""
 
-from __future__ import annotations
-
 import argparse
 import re
 import resource

@@ -1,7 +1,5 @@
 """A fleet of simulated and real balancers on one system, and its measurement at one rate."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

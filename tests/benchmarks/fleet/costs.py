@@ -1,7 +1,5 @@
 """Compares the costs of several systems at one load. All of them keep running, and they take short turns."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

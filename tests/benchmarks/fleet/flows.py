@@ -2,8 +2,6 @@
 
 Clients, ports and session keys are pseudorandom, so that an encoding gains no more than it would with real traffic."""
 
-from __future__ import annotations
-
 import socket
 from enum import Enum, auto
 from typing import Final

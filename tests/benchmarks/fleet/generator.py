@@ -1,7 +1,5 @@
 """Compiles and drives the load generator in `generator.c`. Its connections are served only during `run`."""
 
-from __future__ import annotations
-
 import ctypes
 import math
 import select

@@ -3,8 +3,6 @@
 It reads one JSON command per line, and prints the result. It uses only the public client API, so that it also runs with
 the client of an older source tree."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -3,13 +3,9 @@
 The host's speed changes within minutes, so only turns of the same round are compared. A run's result is the median of
 its rounds, which a stall in a minority of them does not change."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from statistics import median
-from typing import TypeVar
 
-T = TypeVar("T")
 Metrics = dict[str, float]
 """The measurements of one turn. The first one is its result."""
 Runs = list[list[Metrics]]
@@ -17,7 +13,7 @@ Comparison = dict[str, Runs]
 """The runs of each system. The first system is the reference."""
 
 
-def order_turns(systems: Sequence[T], round_number: int) -> Sequence[T]:
+def order_turns[T](systems: Sequence[T], round_number: int) -> Sequence[T]:
     """Reverses every other round, so that a steady drift of the host favors no system."""
     return systems[::-1] if round_number % 2 else systems
 

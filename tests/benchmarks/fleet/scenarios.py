@@ -1,7 +1,5 @@
 """The measurements of the fleet benchmark that need the whole host. Each runs on a new cluster."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

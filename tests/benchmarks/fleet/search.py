@@ -4,8 +4,6 @@ A stall can make a probe fail at any rate, so a bisection would discard the corr
 instead: it raises the rate after a pass and lowers it after a failure, and no failure excludes a rate. The result is
 the second highest rate that passed, so one lucky probe does not decide it either."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

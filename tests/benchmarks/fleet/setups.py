@@ -1,7 +1,5 @@
 """Parses the name of a system, such as `rocinante+flows+tls@../old`, and starts it."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from contextlib import ExitStack

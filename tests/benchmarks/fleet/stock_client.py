@@ -4,8 +4,6 @@ FORM is `flows` for protobuf objects or `batch` for encoded records. Each line o
 and a rate. The program then claims flows that arrive as a Poisson process, and prints their number. Like a simulated
 balancer, each has its own connection and one request in flight."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import itertools

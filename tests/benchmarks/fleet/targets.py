@@ -1,7 +1,5 @@
 """What a balancer sends to Rocinante and to Redis. Where Redis has several ways, it gets the cheapest."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

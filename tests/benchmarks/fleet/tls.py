@@ -1,7 +1,5 @@
 """TLS for the generator's connections. It calls OpenSSL directly, because C code cannot use an `ssl.SSLSocket`."""
 
-from __future__ import annotations
-
 import ctypes
 import ctypes.util
 import socket

@@ -1,7 +1,5 @@
 """The real affinities of a fleet, which check that balancers agree under the generated load."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The requests and connections that the load generator works with."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from enum import Enum, auto

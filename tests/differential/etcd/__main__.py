@@ -1,8 +1,6 @@
 """Runs the differential tests against etcd: `python -m tests.differential.etcd --seeds 1-1000`. Exits with status 1 on
 an unexpected difference, and 2 on a usage error."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections import Counter

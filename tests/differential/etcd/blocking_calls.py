@@ -4,8 +4,6 @@ lock or resign.
 Whether such a call has returned at a given moment depends on timing, unless it is first in its queue or has left the
 queue. That is determined by reading the queue's keys from the target itself."""
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final, NamedTuple
 

@@ -2,8 +2,6 @@
 
 They are documented in docs/etcd.md, except for etcd bugs that a later etcd version has fixed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 

@@ -3,8 +3,6 @@
 Only status codes are compared, because they determine what a client does next. The messages are not deterministic: etcd
 reports one of several reasons."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

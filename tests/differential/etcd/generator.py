@@ -1,7 +1,5 @@
 """Generates a scenario from a seed. The sets of keys, leases and users are small, so that steps interact."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any, Final

@@ -1,8 +1,6 @@
 """Converts messages to values that can be compared and printed. Cluster-specific fields are removed, and revisions are
 made relative to the start of the scenario."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Runs a scenario against both targets, step by step, and compares the results."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any

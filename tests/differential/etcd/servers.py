@@ -1,7 +1,5 @@
 """Starts and stops the two servers of a differential run: an etcd and a Rocinante cluster."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Minimizes a failing scenario."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.differential.etcd.steps import Scenario

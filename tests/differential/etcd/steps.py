@@ -1,7 +1,5 @@
 """The step types of a scenario. Revisions in requests are relative to the revision at which the scenario starts."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, fields
 from typing import Any

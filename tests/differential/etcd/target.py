@@ -1,7 +1,5 @@
 """A client for one server under comparison, an etcd or a Rocinante node, over gRPC and the JSON gateway."""
 
-from __future__ import annotations
-
 import json
 import time
 from dataclasses import dataclass

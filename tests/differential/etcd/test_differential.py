@@ -1,7 +1,5 @@
 """Runs 100 generated scenarios against a real etcd and a Rocinante cluster. `make etcd-alike` runs more."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -3,8 +3,6 @@ so must all errors.
 
 Skipped if etcd (Debian package `etcd-server`) is not installed. A failure reports the seed and the request number."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ How events are grouped into responses is up to the server, and is not determinis
 up to a *fence*: a write to a key that it watches. Events arrive in order, so none is still in flight once the fence has
 arrived."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Applies the advice of `rocinante proxy check --nginx` to a site that needs all of it, as an operator would."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """An application with several backends, which records the requests as they arrive and sends prepared replies."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 import threading

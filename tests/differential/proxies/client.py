@@ -1,7 +1,5 @@
 """Sends a request exactly as it is given, and records what the client and the backends saw."""
 
-from __future__ import annotations
-
 import gzip
 import socket
 import ssl

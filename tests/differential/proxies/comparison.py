@@ -1,7 +1,5 @@
 """Sends each request to the native proxy and to ours, and compares what the client and the backends saw."""
 
-from __future__ import annotations
-
 import difflib
 import hashlib
 import ipaddress

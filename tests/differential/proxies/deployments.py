@@ -1,12 +1,10 @@
 """Starts the proxies. One process serves all sites by their host names, except those that change the http block."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from rocinante.net.ca import create_ca, issue_certificate
 from tests.differential.proxies.backend import Application, Backend
@@ -68,7 +66,6 @@ _CADDY_NATIVE: Final = """
     lb_policy cookie <cookie>
 }
 """
-Test = TypeVar("Test", bound=Callable[..., None])
 
 
 class SiteConfig(NamedTuple):
@@ -87,7 +84,7 @@ class SiteConfig(NamedTuple):
 class SiteCatalog(dict[str, SiteConfig]):
     """The sites of a module, by the names of their tests."""
 
-    def define(
+    def define[Test: Callable[..., None]](
         self, server: str, *, definitions: str = "", inherited: str = "", native: str = "", host: str = ""
     ) -> Callable[[Test], Test]:
         def register(test: Test) -> Test:

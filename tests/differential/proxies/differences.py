@@ -1,7 +1,5 @@
 """The permitted differences between a proxy's own stickiness and ours. Each function removes one, and explains it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Starts the sites of `rules.py` in each form that the manual shows. All tests of a form share its process."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import json

@@ -1,7 +1,5 @@
 """One site for each proxy, with a rule from every stage at which that proxy can refuse a request or change a header."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.differential.proxies.client import ClientRequest

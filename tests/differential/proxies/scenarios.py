@@ -1,7 +1,5 @@
 """Requests and assertions that the sites of both proxies share."""
 
-from __future__ import annotations
-
 import gzip
 import threading
 from typing import Final

@@ -1,7 +1,5 @@
 """Compares Caddy sites. At the native proxy, the imported snippets have a `reverse_proxy` with `lb_policy cookie`."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.differential.proxies import differences, scenarios

@@ -1,7 +1,5 @@
 """One table of guarantees for every form in the manual. The same site with the proxy's own cookie is the control."""
 
-from __future__ import annotations
-
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor

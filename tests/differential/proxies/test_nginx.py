@@ -1,7 +1,5 @@
 """Compares nginx sites. The native ones have an upstream with `sticky cookie` in the place of `$rocinante_web`."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import time

@@ -1,7 +1,5 @@
 """Runs Ansible commands against the collection and loads its YAML files."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A directory as the host of the module balancer_host, with the real `rocinante` command and a fake systemd."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from io import BytesIO, TextIOWrapper

@@ -1,7 +1,5 @@
 """Real nodes on the local host that playbooks manage through a local connection and a fake systemctl."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

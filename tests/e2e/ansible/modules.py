@@ -1,7 +1,5 @@
 """Runs the collection's modules without a playbook, which saves the seconds that Ansible needs to start."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

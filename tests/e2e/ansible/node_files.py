@@ -1,7 +1,5 @@
 """Helpers that write the configuration file and data directories of nodes that are already deployed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -4,8 +4,6 @@ The host is an in-memory overlay on the local file system, with its own network 
 the package's prerm and postrm are real. The package is a small stub, and systemctl and the `rocinante` command are fake
 scripts that keep their state in /run/test. All inventory hosts map to this one host."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import shutil

@@ -1,7 +1,5 @@
 """An operator-managed PKI for tests, built with `openssl`: a root CA, an intermediate CA and node certificates."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from typing import Final

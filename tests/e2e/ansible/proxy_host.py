@@ -1,7 +1,5 @@
 """A directory as the host of the module balancer_host, with a real agent and a real proxy."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

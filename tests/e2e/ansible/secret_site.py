@@ -1,7 +1,5 @@
 """An inventory whose hosts are directories. It runs the collection's plugins for secrets without Ansible's tasks."""
 
-from __future__ import annotations
-
 import grp
 import itertools
 import os

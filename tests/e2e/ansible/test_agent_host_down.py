@@ -2,8 +2,6 @@
 
 The nodes are real. The agent's host uses SSH, which always fails in these tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests services and secrets from an inventory with real plays (`make collection-test`). No host is contacted."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

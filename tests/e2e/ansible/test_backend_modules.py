@@ -2,8 +2,6 @@
 
 The nodes require TLS and a token. The tests share them, and the last one kills the leader."""
 
-from __future__ import annotations
-
 import json
 import socket
 import ssl

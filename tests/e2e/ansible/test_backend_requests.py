@@ -1,7 +1,5 @@
 """Tests the options of the module `backend`, and its requests to servers that fail on demand."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Tests that the module `backend` waits exactly as long as the command line, and with the same result."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests backup.yml, restore.yml and the salvage step of lost_majority.yml on real nodes (`make collection-test`)."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests the collection's handling of the operator's own CA, with hosts that are directories."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Callable, Iterator

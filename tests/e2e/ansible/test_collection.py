@@ -3,8 +3,6 @@ renders are valid.
 
 `make collection-test` runs the slow tests in `test_playbooks.py`: plays on the example inventory."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

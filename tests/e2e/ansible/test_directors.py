@@ -1,7 +1,5 @@
 """Tests directors.yml with the real keepalived as the validator (`make collection-test`, as root)."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -2,8 +2,6 @@
 
 Hosts are simulated by directories, and systemctl and `rocinante status` by fake scripts."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the checks that compare the gateways of an inventory with each other, and with the cluster."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

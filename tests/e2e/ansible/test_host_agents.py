@@ -1,7 +1,5 @@
 """Tests the decisions of the agent role's host script, with a directory as the host and recorded command output."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import socket

@@ -1,8 +1,6 @@
 """Tests when a run evacuates and returns a gateway, with scripted results of `rocinante failover`. The molecule
 scenario `routed` does that with real traffic."""
 
-from __future__ import annotations
-
 import json
 from subprocess import CompletedProcess
 

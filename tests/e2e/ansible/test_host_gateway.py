@@ -1,8 +1,6 @@
 """Tests the procedure that changes or retires a gateway or a director. The backends are real, and the agent is a fake.
 The molecule scenarios `routed` and `vrrp` run it with the real programs."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

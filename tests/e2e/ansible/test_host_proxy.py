@@ -1,7 +1,5 @@
 """Tests the procedure with which the roles change an affinity agent together with its proxy."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from typing import Any

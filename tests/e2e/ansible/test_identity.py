@@ -1,8 +1,6 @@
 """Tests the collection's scripts that compare the inventory with each host's stored identity and move old data
 aside."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests how the playbooks fit an existing inventory and its hosts (`make collection-test`). No host is contacted."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Unit tests of the plugins that resolve the services and the tokens of an inventory, against the product's parsers."""
 
-from __future__ import annotations
-
 import re
 import sys
 from importlib import import_module

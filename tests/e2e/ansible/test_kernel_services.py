@@ -1,8 +1,6 @@
 """Tests the services of gateways and directors, and the agents' token, with the real `rocinante` and keepalived as the
 validators (`make collection-test`, as root)."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests the script whose report lets the configure role skip a node. An unknown state must count as outdated."""
 
-from __future__ import annotations
-
 import hashlib
 import runpy
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests package sources, failed upgrades, uninstall.yml and the preflight role (`make collection-test`, as root)."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator

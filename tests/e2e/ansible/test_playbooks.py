@@ -1,7 +1,5 @@
 """Tests the collection's plays with the example inventory (`make collection-test`)."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the documentation of the collection's modules, and runs `ansible-test sanity` on all its plugins."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests playbooks/prometheus.yml with promtool and a real Prometheus (`make collection-test`)."""
 
-from __future__ import annotations
-
 import getpass
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the backup role's rollback script undoes a data directory replacement that was interrupted at any step."""
 
-from __future__ import annotations
-
 import errno
 import json
 import subprocess

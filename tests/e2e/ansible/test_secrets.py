@@ -1,8 +1,6 @@
 """Tests how the collection derives tokens and callers from the nodes. The molecule scenarios `default`, `adoption` and
 `upgrade` do that with real hosts."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 

@@ -1,7 +1,5 @@
 """Runs playbooks with generated secrets on local hosts that each have their own /etc/rocinante."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

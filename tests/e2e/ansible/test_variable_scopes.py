@@ -3,8 +3,6 @@
 Ansible reports that only when it evaluates the expression, which may be in a warning or a rescue that no scenario
 reaches. A task sees the roles that its play or its file imports, and those through which it was included."""
 
-from __future__ import annotations
-
 import json
 import re
 from functools import cache

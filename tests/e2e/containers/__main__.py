@@ -4,8 +4,6 @@ controller.
 Requires root, podman with the image `rocinante:latest` (`make image`), kubectl and haproxy. Everything runs in
 dedicated network and mount namespaces and is removed afterwards."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -1,8 +1,6 @@
 """Tests the example with two HAProxys. The agents run in containers with the command from the manifests, and HAProxy
 runs from the host."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -3,8 +3,6 @@
 A client writes, the leader is killed, the client writes again, and finally all three nodes must have both keys. The
 nodes run in their own network namespace."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

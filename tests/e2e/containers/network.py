@@ -1,7 +1,5 @@
 """A bridge network for pods. Each pod gets a new address at every start, and a hosts file replaces DNS."""
 
-from __future__ import annotations
-
 import subprocess
 import threading
 from pathlib import Path

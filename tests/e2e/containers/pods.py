@@ -4,8 +4,6 @@ It takes the command, environment, volumes, user and probes from the published m
 volume but get a new address at each start. Pods start and stop concurrently, as with `podManagementPolicy:
 Parallel`."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ two HAProxys.
 The StatefulSet lifecycle is tested by tests/unit/kubernetes and `make kubernetes`. `__main__` runs this module inside
 the pod network, with an /etc/hosts that resolves the pod names."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs the manual's commands for a node in a container without Kubernetes."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import subprocess

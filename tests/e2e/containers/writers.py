@@ -1,7 +1,5 @@
 """Background clients that write continuously and record which writes were acknowledged."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

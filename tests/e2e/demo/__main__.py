@@ -1,8 +1,6 @@
 """`make demo`: runs two load balancer scenarios and, as root, seven gateway scenarios. Exits with 0 if all end as
 expected."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Load balancer scenarios of `make demo`: two example balancers in two datacenters, without and with Rocinante."""
 
-from __future__ import annotations
-
 import random
 import socket
 import time

@@ -3,8 +3,6 @@
 A gateway balances downloads across two backends. One is drained while it serves two of them, and is stopped as soon as
 `backend drain --wait` returns. Two more downloads start during the drain."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable

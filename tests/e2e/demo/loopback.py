@@ -1,7 +1,5 @@
 """Backends, clients, example balancers and linked clusters on the loopback interface. None of them requires root."""
 
-from __future__ import annotations
-
 import socket
 import socketserver
 import sys

@@ -3,8 +3,6 @@
 A download comes from a backend in dc1. That datacenter then loses its uplink or is evacuated, and BGP moves the service
 to dc2."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 The lab has a client, a server and gateways between them. In each scenario, the client starts several transfers and then
 a gateway fails. The result records how each transfer ended."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

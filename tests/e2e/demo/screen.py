@@ -2,8 +2,6 @@
 
 The output is 80 columns wide. A terminal is updated live; other outputs get the lines once, when the scenario ends."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rich.console import Console, Group, RenderableType

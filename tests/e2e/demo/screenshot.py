@@ -2,8 +2,6 @@
 
 Two real datacenters and four affinity agents serve simulated users, while one backend is drained."""
 
-from __future__ import annotations
-
 import random
 import sys
 import tempfile

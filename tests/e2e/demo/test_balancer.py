@@ -1,7 +1,5 @@
 """Tests docs/examples/balancer.py as a process between real clients and backends."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the example balancer keeps a connection whose client has finished sending."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import runpy

@@ -1,8 +1,6 @@
 """Runs `make demo` as an unprivileged user. tests/integration/agents/conntrack/test_gateways.py covers the scenarios
 that require root."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,8 +1,6 @@
 """Tests the example in docs/balancer.md that needs several clusters. tests/integration/client/test_examples.py runs the
 other examples."""
 
-from __future__ import annotations
-
 import runpy
 
 import pytest

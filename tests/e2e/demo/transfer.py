@@ -7,8 +7,6 @@
 `load` downloads and prints the total bytes received every `TICK_S`; its last line is the result as JSON. The content is
 deterministic, so the client detects corruption. Lost datagrams are tolerated."""
 
-from __future__ import annotations
-
 import json
 import select
 import socket

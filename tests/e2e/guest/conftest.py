@@ -1,7 +1,5 @@
 """Fixtures for the tests in the guest, which boots once per run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

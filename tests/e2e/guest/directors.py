@@ -1,7 +1,5 @@
 """Boots and observes the directors of a test."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -6,8 +6,6 @@
 keepalived moves both addresses and configures IPVS, with the configuration of docs/ipvs.md and more services. A reboot
 is a new namespace. The gateways for the flowtable test are those of `rocinante.tools.netns`."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import multiprocessing

@@ -4,8 +4,6 @@ The guest has the host's root file system, read-only below an overlay in memory,
 checkout. Its network reaches only the listed ports of the host's loopback interface. It is about 16 times slower than
 the host, so the nodes and the tests run on the host."""
 
-from __future__ import annotations
-
 import compileall
 import json
 import lzma

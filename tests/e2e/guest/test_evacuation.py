@@ -1,7 +1,5 @@
 """Evacuates two directors that have the manual's configuration, with the real kernel, keepalived and busy clients."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

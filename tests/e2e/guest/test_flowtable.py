@@ -1,7 +1,5 @@
 """The conntrack agent with connections that are offloaded to an nftables flowtable."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.e2e.guest.machine import TEST_TIMEOUT_S, WAIT_TIMEOUT_S, GuestLab

@@ -1,7 +1,5 @@
 """The IPVS agent with the real kernel and keepalived."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A director that follows a services file, with the real kernel and keepalived."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The calls from the tests to the guest. Needs no guest."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """Sockets in the guest's network namespaces: servers that answer with their name, clients, and relays to the nodes."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -1,7 +1,5 @@
 """Command-line tool for managing test labs: `python -m tests.e2e.hosts --help`."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

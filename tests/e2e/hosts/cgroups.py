@@ -3,8 +3,6 @@
 A host's systemd must not share a cgroup with another systemd. The cgroup also allows killing all of the host's
 processes together."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

@@ -1,8 +1,6 @@
 """TCP and UDP clients of the scenarios' echo.py. They create a marker file once they are connected, and run until it is
 deleted. The exit status is 1 if a flow was refused, was cut, or reached another backend."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

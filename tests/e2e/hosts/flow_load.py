@@ -16,8 +16,6 @@ The report is a JSON object with these keys:
 - `joined_s`: the time from D/joined until the links were live again.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -11,8 +11,6 @@ complete lab or raises and leaves nothing behind. `remove` needs only the name, 
 crashed, and raises LabError if any resource remains. Requires root, systemd-nspawn (Debian: systemd-container),
 iproute2 and openssh-client."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -20,8 +20,6 @@ If `ROCINANTE_CACERT` is set to a CA certificate, all connections use TLS.
 
 The exit status is 1 if a write was lost, duplicated or failed, or if a gap exceeded its limit."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os
@@ -113,7 +111,7 @@ class NodeMonitor:
             try:
                 response = http.get("/v1/status")
                 status = response.json() if response.is_success else None  # 503 while the node is starting
-            except (httpx.HTTPError, ValueError):
+            except httpx.HTTPError, ValueError:
                 status = None
             self.record_poll(sent_at, time.monotonic(), status)
 

@@ -5,8 +5,6 @@ The overlay is mounted only in the host's mount namespace, so it disappears when
 host writes are stored in the lab's state directory. A host that reboots keeps its launcher process, its address and its
 files. A host that powers off can be started again."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal
@@ -124,7 +122,7 @@ class Machine:
         try:
             pid = int((self.directory / "pid").read_text())
             children = [grandchild for child in _child_pids(pid) for grandchild in _child_pids(child)]
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         for child in children:
             try:
@@ -137,7 +135,7 @@ class Machine:
                     and "systemd" in Path(f"/proc/{child}/comm").read_text()
                 ):
                     return child
-            except (OSError, StopIteration):
+            except OSError, StopIteration:
                 continue
         return None
 

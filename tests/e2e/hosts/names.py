@@ -1,7 +1,5 @@
 """Names and paths of a lab's resources on the local host, and a helper that runs commands."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -5,8 +5,6 @@ that aborts node startup. Everything else in it works, as with a real bug. The r
 version than the current one, so that an upgrade to it can be held, even if this release adds none. The package of
 the previous release is built from the git history with that release's build script."""
 
-from __future__ import annotations
-
 import fcntl
 import re
 import shutil

@@ -3,8 +3,6 @@
 The script has the README's blocks in their order. Only the network of their addresses is replaced. It runs in a copy of
 the collection, where `make package` yields the package that the lab has built already."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -4,8 +4,6 @@ The scenarios are in ansible/extensions/molecule. Each has its own hosts and a t
 (`--jobs`). Molecule only warns about a missing playbook, so its recap is also parsed, and a missing playbook fails the
 scenario. The hosts are removed at the end, also after Ctrl-C, and leftover resources count as a failure."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@ Each host has a proxy and a backend, and the first has a node. The program creat
 users and a WebSocket, and runs until the file is deleted. New users keep arriving, and those of a drained backend leave
 after a while. It fails if a request does, if a WebSocket is cut, or if a user is logged out."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

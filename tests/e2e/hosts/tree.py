@@ -7,8 +7,6 @@ A tree is named after the digest of its recipe, so changing the recipe creates a
 directory, renamed atomically and never modified again. A build takes one or two minutes and downloads Debian packages,
 while a cached tree is available immediately. The `CACHED_TREES_MAX` most recently used trees are kept."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

@@ -5,8 +5,6 @@
 Creates the marker file once the users are logged in, and lets them browse until it is deleted. Fails if a request does,
 or if a user is logged out."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

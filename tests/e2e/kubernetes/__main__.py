@@ -1,8 +1,6 @@
 """`make kubernetes`: compares a Kubernetes control plane on Rocinante with one on etcd, and tests the manifests on real
 kubelets."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """A Kubernetes API server on the loopback interface that uses a Rocinante or etcd cluster as its store."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import math
@@ -87,7 +85,7 @@ class ApiServer(ChildProcessContext):
         check_alive(self._child)
         try:
             return self.send_request("GET", "/readyz")[0] == 200
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
 
     def send_request(self, method: str, path: str, body: object = None) -> tuple[int, Any]:

@@ -3,8 +3,6 @@
 A scenario fails if the API server loses an object, or misses or duplicates an event. The timings are only for
 comparison."""
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import threading
@@ -91,7 +89,7 @@ class ConfigMapWatcher:
                     self.add_counts[meta["name"]] += event["type"] == "ADDED"
                     if self._is_stopped:
                         return
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 time.sleep(0.2)
 
     def _relist(self) -> None:

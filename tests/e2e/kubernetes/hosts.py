@@ -2,8 +2,6 @@
 
 It runs in the hub namespace, whose bridge connects the hosts and their pods. Requires cgroup v1."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import os

@@ -1,7 +1,5 @@
 """Builds the Kubernetes manifests with kustomize, as `kubectl apply -k` does."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

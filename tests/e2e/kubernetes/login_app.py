@@ -2,8 +2,6 @@
 
 A logged-in user can open a WebSocket or an event stream, on which the server sends a message every `TICK_S`."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os

@@ -3,8 +3,6 @@
 `__main__` runs this module inside the hub namespace: `python -m tests.e2e.kubernetes.manifests HUB DIRECTORY
 PROGRAMS`."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import subprocess

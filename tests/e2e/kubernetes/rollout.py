@@ -2,8 +2,6 @@
 
 `__main__` runs this module inside the hub namespace, like `manifests`."""
 
-from __future__ import annotations
-
 import base64
 import json
 import ssl

@@ -1,8 +1,6 @@
 """Tests the container image's entry point and the image properties that the manifests rely on. `make containers` tests
 the built image."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

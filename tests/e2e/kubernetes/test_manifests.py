@@ -1,7 +1,5 @@
 """Checks the manifests against the Kubernetes schemas and against Rocinante's requirements."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

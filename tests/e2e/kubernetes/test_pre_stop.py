@@ -1,7 +1,5 @@
 """Runs the preStop hook of the nginx example against a scripted REST API. `make kubernetes` runs it in pods."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import ssl

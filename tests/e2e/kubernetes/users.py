@@ -1,7 +1,5 @@
 """Users of `login_app.py`, who notice a logout or a cut connection."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

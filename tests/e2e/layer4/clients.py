@@ -14,8 +14,6 @@
 A client has no timeout on an established session, so a slow machine cannot cause a reconnect. It reconnects only if its
 connection is closed or reset, or if the server does not know its allocation."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """Echo servers and their clients, whose sockets belong to the test's own process. A client never reconnects."""
 
-from __future__ import annotations
-
 import itertools
 import select
 import socket

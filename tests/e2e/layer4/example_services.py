@@ -1,7 +1,5 @@
 """The MQTT and TURN services of docs/tcp-udp.md: their backends and their clients."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

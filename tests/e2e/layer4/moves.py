@@ -1,7 +1,5 @@
 """An operator who evacuates hosts in a lab, and the clients whose traffic verifies those moves."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """Records the packets that gateways send themselves, as opposed to those that they forward."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """The VRRP pair of docs/tcp-udp.md, with the manual's keepalived configuration and two echo servers."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from contextlib import closing

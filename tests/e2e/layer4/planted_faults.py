@@ -1,8 +1,6 @@
 """Mistakes in a network or on a gateway that matter only when the traffic moves. Each is a context manager that takes
 the lab, and repairs the fault at its end."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, Final, NamedTuple

@@ -6,8 +6,6 @@
 
 The internet prefers dc1, and has no route to a return address. 10.A.B.C also has the address 2001:db8:A:B::C."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,8 +1,6 @@
 """Hosts that are set up from the manual's own examples, for labs with different networks. The demo and the benchmarks
 use them too, so this module does not import pytest."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -8,8 +8,6 @@ An *end* is the place of a client's or a backend's sockets. The kinds differ for
 | behind Linux NAT | a home router, or a container with a published port | gets a reset from the NAT host |
 | behind a firewall | a host with `ct state invalid drop` | is dropped |"""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Collection, Iterable
 from contextlib import ExitStack, closing

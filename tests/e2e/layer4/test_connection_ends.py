@@ -1,7 +1,5 @@
 """Tests what does end a flow in the VRRP pair, and who is told, with the ends of surroundings.py."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 

@@ -3,8 +3,6 @@
 The clients and backends are behind NAT and firewalls (surroundings.py). An idle connection sends nothing before the
 last check, because a packet could repair what an agent has damaged."""
 
-from __future__ import annotations
-
 import signal
 import time
 from contextlib import closing, contextmanager

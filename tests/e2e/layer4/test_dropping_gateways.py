@@ -1,7 +1,5 @@
 """Tests that traffic leaves a gateway that does not forward it, for each address family, and returns after a repair."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.e2e.layer4 import pair_lab

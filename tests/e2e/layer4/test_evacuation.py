@@ -3,8 +3,6 @@
 An evacuation either succeeds, after which its hosts can be powered off, or is refused or undone. No connection may be
 lost either way. The tests of a class share one lab, and each repairs what it has broken."""
 
-from __future__ import annotations
-
 import re
 from contextlib import ExitStack
 

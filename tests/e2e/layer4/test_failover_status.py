@@ -1,7 +1,5 @@
 """Runs `rocinante failover status` and the procedures of docs/failover.md in the two routed datacenters."""
 
-from __future__ import annotations
-
 import shlex
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Loads each example of a gateway's firewall on a host that already has connections."""
 
-from __future__ import annotations
-
 import re
 import sys
 from typing import Final

@@ -1,7 +1,5 @@
 """Operates the example of docs/tcp-udp.md behind two Linux gateways, while MQTT and TURN clients use it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import pytest

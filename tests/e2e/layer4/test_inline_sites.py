@@ -6,8 +6,6 @@ clients --- gateway1 --- backend 10.1.0.21
      |        | dci0
      `----- gateway2 --- backend 10.2.0.21"""
 
-from __future__ import annotations
-
 import socket
 from contextlib import closing
 

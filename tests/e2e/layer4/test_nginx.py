@@ -1,8 +1,6 @@
 """Serves the services of docs/tcp-udp.md with nginx. A connection ends with its proxy, but the client keeps its
 backend."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

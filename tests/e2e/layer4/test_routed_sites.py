@@ -1,7 +1,5 @@
 """Operates the two routed datacenters of docs/tcp-udp.md, with BIRD and with ECMP in dc1."""
 
-from __future__ import annotations
-
 import shlex
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Tests the manual's files for BIRD and systemd-networkd with those programs, and without an agent."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

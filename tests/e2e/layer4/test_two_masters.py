@@ -1,7 +1,5 @@
 """Tests that the status names the hosts that hold a virtual address at the same time, and no others."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Tests who holds the address, and who is reset, with the manual's two gateways and its keepalived configuration."""
 
-from __future__ import annotations
-
 import os
 import signal
 

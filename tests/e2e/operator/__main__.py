@@ -2,8 +2,6 @@
 
 Runs for 30 minutes by default. The exit status is 1 if a scenario caused a user-visible failure."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time

@@ -1,8 +1,6 @@
 """Operator scenario for unmodified HAProxys under client traffic. Each HAProxy has an agent, and all processes run on
 the loopback interface."""
 
-from __future__ import annotations
-
 import http.client
 import signal
 import subprocess
@@ -200,7 +198,7 @@ class _ClientTraffic:
             try:
                 status, _ = balancer.get(self._random.choice(_CLIENTS))
                 self.outcomes[f"{status}"] += 1
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 self.outcomes["no answer"] += 1
 
 

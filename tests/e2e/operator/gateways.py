@@ -1,7 +1,5 @@
 """Operator scenario for conntrack gateways in network namespaces, with real kernels and live client connections."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Runs a random sequence of operator actions and faults, generated from a seed, while clients send traffic."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -8,8 +8,6 @@ command per line and responds to each with one line of JSON:
     ask SECONDS                  probes all connections and reports the outcome of each within that time
 """
 
-from __future__ import annotations
-
 import json
 import selectors
 import socket

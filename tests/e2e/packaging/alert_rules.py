@@ -1,7 +1,5 @@
 """Loads the packaged Prometheus alert rules and runs `promtool`."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import Any, Final
 

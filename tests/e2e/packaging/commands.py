@@ -1,7 +1,5 @@
 """Runs the build and install commands of the packaging tests."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

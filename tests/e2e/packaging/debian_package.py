@@ -1,7 +1,5 @@
 """Builds the Debian package for tests."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that RocinanteBackupOverdue fires per datacenter, based on its most recent scheduled backup."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Tests the client-only distribution (`pip install ./packaging/client`) with only its declared dependencies."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

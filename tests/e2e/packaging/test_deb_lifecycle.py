@@ -1,8 +1,6 @@
 """Tests that the Debian package builds reproducibly and can be installed, upgraded, removed and purged offline (`make
 systemd-test`). The test host is an in-memory overlay on the local file system."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

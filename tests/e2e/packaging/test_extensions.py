@@ -1,7 +1,5 @@
 """Tests how `make` keeps the compiled modules in the source tree up to date, on a tree with two tiny modules."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that install-lock.sh installs exactly the locked versions, even if newer releases exist."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess

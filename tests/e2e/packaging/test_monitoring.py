@@ -1,8 +1,6 @@
 """Tests the alert rules and the dashboard against real metrics: promtool's checks, a unit test for each alert, and
 every dashboard query on a Prometheus that scrapes a three-node cluster."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

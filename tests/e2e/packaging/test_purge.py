@@ -1,7 +1,5 @@
 """Tests what a purge of the package deletes, by running its maintainer script on a temporary root."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

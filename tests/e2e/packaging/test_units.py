@@ -1,7 +1,5 @@
 """Static checks of the systemd units: syntax and security exposure. tests/e2e/systemd tests them on real hosts."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 

@@ -1,7 +1,5 @@
 """Tests that the version number is the same everywhere and that Debian versions sort in build order."""
 
-from __future__ import annotations
-
 import runpy
 import subprocess
 from itertools import pairwise

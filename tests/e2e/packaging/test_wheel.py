@@ -1,8 +1,6 @@
 """Tests that the sdist and the wheel built from it are complete. Installed outside the source tree, the wheel must find
 the web UI, load a configuration and run the CLI."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

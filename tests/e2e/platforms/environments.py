@@ -1,7 +1,5 @@
 """Builds wheels with a specific Python version and installs them into virtual environments outside the checkout."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

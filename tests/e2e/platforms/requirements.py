@@ -1,7 +1,5 @@
 """Reads the declared requirements of the server, the client package and the Ansible collection."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from typing import Final

@@ -4,8 +4,6 @@ It creates certificates, starts a node that requires a client certificate, and e
 Python client. It then restarts the node with the other gRPC transport and checks that the data is still there. It needs
 only the standard library."""
 
-from __future__ import annotations
-
 import json
 import os
 import ssl

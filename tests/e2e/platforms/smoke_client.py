@@ -1,7 +1,5 @@
 """The Python client part of `smoke.py`. It exercises every dependency of the client package."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -3,8 +3,6 @@
 
 Each system is a chroot in an overlay on a base file system from `tests.e2e.hosts`, and starts without a compiler."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

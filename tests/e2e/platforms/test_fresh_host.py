@@ -4,8 +4,6 @@
 A lab has no route to a package mirror, so the steps that download use the local host's network. They still reach the
 systemd of the test host. The cluster and the tests run in the lab's network."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Tests that Rocinante builds and works with the oldest supported Python and library versions (`make lower-bounds`)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Tests that every dependency has a lower bound. `make lower-bounds` tests that those versions work."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the cp311-abi3 tag: a wheel built by any supported Python works on all of them (`make wheel-test`)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Fixtures that provide a systemd host with the package installed."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

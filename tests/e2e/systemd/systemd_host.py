@@ -1,7 +1,5 @@
 """Controls and inspects the systemd unit of a node on a test host."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

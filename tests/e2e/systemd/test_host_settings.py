@@ -1,7 +1,5 @@
 """Tests what an agent's unit changes on its host: the conntrack sysctls, and the restart of keepalived."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Follows the manual on real hosts: installs a secure cluster, and then adds an agent and a second datacenter."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 

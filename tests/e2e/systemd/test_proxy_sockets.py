@@ -1,7 +1,5 @@
 """Upgrades an nginx host from the previous release's ports to the sockets, by the steps of the manual."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Tests backups on a real host with TLS and a token: the timer that the collection configures, and backup.yml over
 ssh."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final

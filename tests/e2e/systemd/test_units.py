@@ -1,7 +1,5 @@
 """Tests the packaged node under systemd on a host from tests/e2e/hosts. The tests share state and run in file order."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

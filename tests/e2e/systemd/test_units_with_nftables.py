@@ -1,7 +1,5 @@
 """Tests that the units of a routed gateway, and the guard of a director, can do their work within their sandboxes."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -4,8 +4,6 @@ Three nodes with the default timers concurrently receive puts and linearizable g
 and flow batches (`rocinante bench flows`), as fast as they can respond. The script polls `/readyz` and `/livez` on each
 node during the load. It exits with status 1 if the term changed or a probe failed."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ Python clients write distinct keys to three real nodes. Every few seconds, the l
 restarted. At the end, every node must have applied each acknowledged write exactly once, and the state digests must
 match. The gap of a kill is the longest time without an acknowledged write until the killed node is back."""
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

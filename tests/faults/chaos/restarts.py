@@ -5,8 +5,6 @@ concurrently. The first phase repeatedly kills and restarts the leader. The seco
 a time. For each phase, the script prints the number of lost and failed writes and the longest gap between
 acknowledgments. It fails if Rocinante has more lost or failed writes than etcd."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -2,8 +2,6 @@
 
 Such clients see errors if a node accepts their connections while it cannot serve requests."""
 
-from __future__ import annotations
-
 import threading
 import time
 from dataclasses import dataclass, field

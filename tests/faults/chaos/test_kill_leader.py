@@ -1,7 +1,5 @@
 """A short run of the leader kill test from `make chaos`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The fault definitions, with one module per topic. Add new modules to `MODULES`."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Final
 

@@ -1,8 +1,6 @@
 """Faults that corrupt or delete the data of a stopped node. The node must not vote with that data, and must log what to
 do."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Faults with full, failing and slow disks. A disk failure must stop the node, and a slow disk must not."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

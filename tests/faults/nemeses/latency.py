@@ -1,7 +1,5 @@
 """Faults that drop or delay packets between the nodes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

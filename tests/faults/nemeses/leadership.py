@@ -1,7 +1,5 @@
 """Faults that move leadership under load, through explicit transfers or leader rotation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from rocinante.errors import OutcomeUnknown, Unavailable

@@ -1,7 +1,5 @@
 """Faults that add and remove cluster members under load."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
@@ -33,7 +31,7 @@ def change_membership(
     def try_change() -> bool:
         try:
             send_request(client)
-        except (Unavailable, OutcomeUnknown, AlreadyExists, NotFound, FailedPrecondition):
+        except Unavailable, OutcomeUnknown, AlreadyExists, NotFound, FailedPrecondition:
             pass  # already applied, or not possible yet; the member list decides
         return all(get_members(ctx, number).get(name, "") == role for number in observers)
 

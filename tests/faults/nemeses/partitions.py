@@ -1,7 +1,5 @@
 """Network partition faults that drop all packets on some links, in patterns known from Jepsen and similar tools."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 

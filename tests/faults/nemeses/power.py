@@ -1,7 +1,5 @@
 """Power failures and crashes during disk writes. No acknowledged write may be lost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Faults that kill, pause or restart node processes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tests.faults.registry import FaultContext, LogPattern, fault

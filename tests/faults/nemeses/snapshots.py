@@ -1,7 +1,5 @@
 """Faults in which a follower needs a snapshot because the leader has compacted the log entries that it is missing."""
 
-from __future__ import annotations
-
 import errno
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Faults that can stall a node while its process keeps running."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import socket

@@ -4,8 +4,6 @@
 exception is a bug. A target also checks the decoder's invariants for accepted input, mainly round trips. `seeds()`
 returns valid inputs from which mutation starts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

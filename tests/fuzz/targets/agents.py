@@ -1,7 +1,5 @@
 """Fuzz targets for the sniffer: packets of any link type, capture files, and flow tracking."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 
@@ -22,7 +20,7 @@ def fuzz_packet(data: bytes) -> None:
         return
     try:
         packet = get_decoder(LINK_TYPES[data[0] % len(LINK_TYPES)])(data[2:], len(data) - 2 + data[1])
-    except (MalformedPacket, UnsupportedPacket):
+    except MalformedPacket, UnsupportedPacket:
         return
     tracker = FlowTracker(flows_max=4, refresh_ms=1)
     for now_ms in (1, 2, 2**41):
@@ -46,7 +44,7 @@ def fuzz_capture(data: bytes) -> None:
 def _track_frame(frame: CapturedFrame, tracker: FlowTracker) -> None:
     try:
         packet = get_decoder(frame.link_type)(frame.data, frame.wire_bytes)
-    except (ValueError, MalformedPacket, UnsupportedPacket):  # ValueError: an unsupported link type.
+    except ValueError, MalformedPacket, UnsupportedPacket:  # ValueError: an unsupported link type.
         return
     tracker.add_packet(packet, frame.time_ms or 0)
 

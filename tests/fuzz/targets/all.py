@@ -1,7 +1,5 @@
 """Registry of all fuzz targets by name."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.fuzz.targets import (

@@ -3,8 +3,6 @@
 Loading must return a configuration or raise ConfigError with one line per problem, which names the file and usually the
 line."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Fuzzes the parsers of a write stream against the protobuf library."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

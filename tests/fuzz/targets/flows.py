@@ -1,7 +1,5 @@
 """Fuzz targets for flow batches, keys, JSON objects and cursors, and for applying log entries to the state machine."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from typing import Final
@@ -122,7 +120,7 @@ def fuzz_message(data: bytes) -> None:
                 flow_filter.matches(key, value, "dc1")
             return
         batch = encode_objects(flow_pb2.PutFlowsRequest(flows=flow_pb2.PutFlowsRequest.FromString(data[1:]).flows))
-    except (DecodeError, InvalidArgument):
+    except DecodeError, InvalidArgument:
         return
     pairs = iter_pairs(batch, validate_batch(batch, records_max=len(batch), bytes_max=len(batch)))
     messages = encode_messages([("dc1", key, value) for key, value in pairs])
@@ -134,7 +132,7 @@ def fuzz_json(data: bytes) -> None:
     """Decodes a flow from JSON text, as REST and the CLI do."""
     try:
         value = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return
     try:
         record = record_from_json(value, "flows[0]", 5)
@@ -202,7 +200,7 @@ def fuzz_entry(data: bytes) -> None:
 def fuzz_outcome(data: bytes) -> None:
     try:
         decoded = decode_outcome(data)
-    except (ValueError, DecodeError):
+    except ValueError, DecodeError:
         return
     encode_outcome(decoded)
 

@@ -1,7 +1,5 @@
 """Fuzz targets for HAProxy's peers protocol."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

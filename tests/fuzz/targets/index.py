@@ -1,7 +1,5 @@
 """Fuzzes the hash index against a dict."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.fuzz.targets import FuzzTarget

@@ -1,7 +1,5 @@
 """Fuzz target for the IPVS agent: sync datagrams, through flow records, and back to the kernel."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.agents.ipvs.record_conversion import entries_to_records, record_to_cut_entry, record_to_entry

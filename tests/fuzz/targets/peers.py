@@ -5,8 +5,6 @@ node cannot tell which history is correct. Violations are claiming leadership in
 committing an entry that this node never acknowledged, and contradicting a committed entry. `PROTOCOL_VIOLATIONS` lists
 the Raft core's messages for them. All other input must be rejected or ignored, and the node must keep running."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 
@@ -66,7 +64,7 @@ def fuzz_message(data: bytes) -> None:
     try:
         frame = pb.RaftMessage.FromString(data)
         message = decode_message(frame)
-    except (DecodeError, MalformedPeerMessage):
+    except DecodeError, MalformedPeerMessage:
         return
     reencoded = b"".join(encode_batch([encode_message(message)]))
     (sent,) = pb.PeerBatch.FromString(reencoded).messages

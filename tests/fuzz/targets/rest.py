@@ -1,7 +1,5 @@
 """Fuzz targets for parsing REST requests and gRPC metadata: paths, queries, JSON bodies and sessions."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from io import BytesIO, StringIO

@@ -1,7 +1,5 @@
 """Fuzz targets for on-disk formats: log records, membership changes, snapshot files and snapshot state."""
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Fuzz target for parsers of user-supplied text: client endpoints, IDs, addresses and filters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -68,7 +66,7 @@ def fuzz_text(data: bytes) -> None:
         return
     try:
         parser(text)
-    except (InvalidArgument, FlowError):
+    except InvalidArgument, FlowError:
         return
     except ValueError:
         if parser is not PARSERS[2]:  # Only `parse_id` is documented to raise ValueError.

@@ -1,7 +1,5 @@
 """Fuzz targets for a gRPC connection before authentication: bytes from a client and bytes from a server."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.net.client_connection import ClientConnection

@@ -1,7 +1,5 @@
 """Fixtures for the agent tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

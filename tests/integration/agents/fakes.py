@@ -1,7 +1,5 @@
 """A fake host clock and a fake packet capture for agent tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from rocinante.agents.clock import HostClock

@@ -1,8 +1,6 @@
 """Tests of live capture on interfaces that see the same packets. `test_interfaces.py` runs them in a network
 namespace."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Test harness that runs `rocinante agent sniff` as a subprocess and inspects the flow table that it writes to."""
 
-from __future__ import annotations
-
 import os
 import queue
 import signal

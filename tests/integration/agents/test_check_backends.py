@@ -1,7 +1,5 @@
 """Tests `rocinante agent check-backends` with real backends."""
 
-from __future__ import annotations
-
 import json
 import socket
 

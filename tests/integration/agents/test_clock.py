@@ -1,7 +1,5 @@
 """Tests of the agents' clocks when the wall clock is set back, or jumps forward and back, while flows are active."""
 
-from __future__ import annotations
-
 import time
 from io import StringIO
 

@@ -1,7 +1,5 @@
 """Tests of the HTTP server on an agent's control socket."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that an agent whose token may only read says which permission it lacks, and is not ready."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import Future
 from contextlib import closing

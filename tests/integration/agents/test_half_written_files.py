@@ -1,7 +1,5 @@
 """Tests that the agents do not apply a file that a program is still writing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

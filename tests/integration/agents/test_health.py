@@ -1,8 +1,6 @@
 """Tests that an agent reports its health to every node, and that `client.cluster` and `rocinante agent list` show the
 reports."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Runs the tests for capturing on several interfaces that see the same packets, inside a network namespace."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

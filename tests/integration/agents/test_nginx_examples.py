@@ -1,7 +1,5 @@
 """Tests that every nginx site in the project keeps the settings on which a location's security depends."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

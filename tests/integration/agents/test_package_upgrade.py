@@ -1,7 +1,5 @@
 """Tests that running agents need none of the package's files, which an upgrade replaces."""
 
-from __future__ import annotations
-
 import ast
 import json
 import shutil

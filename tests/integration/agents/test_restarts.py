@@ -1,7 +1,5 @@
 """Tests what agents find in their directories when they start."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.agents.affinity.harness import web_service

@@ -1,8 +1,6 @@
 """Tests of `rocinante agent sniff --pcap`: writing the flows of a capture file to the flow table, and handling invalid
 files."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import json

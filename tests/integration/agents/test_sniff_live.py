@@ -1,7 +1,5 @@
 """Tests of live capture on the loopback interface with real connections. They require CAP_NET_RAW."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,8 +1,6 @@
 """Tests that the sniffer preserves a stored flow's direction, backend, NAT fields and counters when it updates the
 flow."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import replace

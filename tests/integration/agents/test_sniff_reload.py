@@ -1,8 +1,6 @@
 """Tests that the sniffer reloads its configuration on SIGHUP, exits cleanly when its terminal closes, and keeps running
 when the cluster's leader is killed."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

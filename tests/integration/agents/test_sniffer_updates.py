@@ -1,7 +1,5 @@
 """Tests of concurrent writes to the same flow by the sniffer and a load balancer."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from io import StringIO
 

@@ -1,7 +1,5 @@
 """Tests the queries of the socket table against the kernel."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

@@ -1,8 +1,6 @@
 """The manual and the roles have the keepalived track scripts that the gateway lab runs, at paths that keepalived
 accepts."""
 
-from __future__ import annotations
-
 import re
 
 import jinja2

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from tests.integration.grpc.fixtures import lean, node, serve
 from tests.integration.rest.harness import rest
 

@@ -1,7 +1,5 @@
 """Defines one caller per permission type and a policy store that contains them all."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.net.tokens import TokenSet

@@ -1,7 +1,5 @@
 """Builds transactions and flow records for authorization tests."""
 
-from __future__ import annotations
-
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.pb.etcd import rpc_pb2 as etcd
 

@@ -2,8 +2,6 @@
 
 An operation is a gRPC method, a kind of request in the write stream, a REST route, or a path of the etcd gateway."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 

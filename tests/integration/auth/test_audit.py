@@ -1,7 +1,5 @@
 """Tests that the audit log has one record per change on every API, and never contains values or tokens."""
 
-from __future__ import annotations
-
 import base64
 import json
 import logging

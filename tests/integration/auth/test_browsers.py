@@ -1,7 +1,5 @@
 """Tests browser login: the login page, session cookies and protection against cross-site requests."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

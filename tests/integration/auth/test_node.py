@@ -1,8 +1,6 @@
 """Tests real nodes with an access file: error messages, permission changes at run time, and the absence of secret
 leaks."""
 
-from __future__ import annotations
-
 import base64
 import threading
 from collections.abc import Iterator

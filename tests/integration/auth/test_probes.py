@@ -1,7 +1,5 @@
 """Tests that health probes show the text of a problem only to callers that may read the node's status."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

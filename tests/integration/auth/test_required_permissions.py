@@ -2,8 +2,6 @@
 
 `ALLOWED_CALLERS` is maintained manually: add each new method with the callers that may use it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Tests that permissions scoped to a key prefix, flow zone or datacenter apply only within that scope, on every API."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path

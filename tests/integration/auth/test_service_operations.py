@@ -1,8 +1,6 @@
 """Tries every operation of a node with tokens that are limited to services. `service_operations.py` has the
 decisions."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 

@@ -1,8 +1,6 @@
 """Tests the limits of a token for one service that no single operation shows: mixed requests, origins, filters, live
 streams, the registry, and changes of the access file."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

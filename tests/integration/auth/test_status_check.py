@@ -1,7 +1,5 @@
 """Tests that `rocinante status` sends only requests for which its token has the permission."""
 
-from __future__ import annotations
-
 import pytest
 from typer.testing import CliRunner
 

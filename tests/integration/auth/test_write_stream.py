@@ -1,7 +1,5 @@
 """Tests that access control and the audit log apply to each request of a `Flow.Write` stream."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import Future
 from contextlib import closing

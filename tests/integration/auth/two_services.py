@@ -1,7 +1,5 @@
 """A node with two services, and a caller for every permission that can name one of them."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """Helpers that run `rocinante bench` as a subprocess against three nodes and validate its JSON output."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -2,8 +2,6 @@
 
 `make bench-test` runs the other benchmarks (`test_smoke.py`)."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the `rocinante bench kv` command against a real node."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

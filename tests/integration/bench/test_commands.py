@@ -1,7 +1,5 @@
 """Runs each documented benchmark at its smallest size, so that a change of the product cannot break one unnoticed."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

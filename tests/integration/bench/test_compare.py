@@ -1,7 +1,5 @@
 """Tests the comparison of `tests.benchmarks.compare` and the commands and table of `tests.benchmarks.goals`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Sequence

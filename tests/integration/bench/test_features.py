@@ -1,7 +1,5 @@
 """Tests that every row of the feature benchmark runs beside the previous release, and that a wrong result fails."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the fleet benchmark runs on every system, and that it notices stalls and lost flows."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that the fleet benchmark's generator sends what a real affinity sends, by comparing their bytes on the wire."""
 
-from __future__ import annotations
-
 import select
 import socket
 import socketserver

@@ -1,7 +1,5 @@
 """Tests that the gateway benchmarks run, and that they notice a missed rate and lost flows."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests that the benchmark of sticky sessions runs, and that its browsers keep cookies and notice failures."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -2,8 +2,6 @@
 
 `test_bench_flows.py` covers the basic `flows` run and all usage errors."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Fixtures for the web UI tests: one headless Chromium per session, and the web UI of a fresh node for each test."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """An in-process node with simulated peers, and sample keys, flows and stick tables for the web UI tests."""
 
-from __future__ import annotations
-
 import math
 import random
 import threading

@@ -1,7 +1,5 @@
 """Serves the web UI of a `DemoNode` and drives it in a browser."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

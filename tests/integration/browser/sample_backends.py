@@ -1,7 +1,5 @@
 """Stores the states and reports of sample services for the web UI tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from rocinante.backends.records import (

@@ -1,7 +1,5 @@
 """Failover statuses for the web UI tests, and a way to make the browser receive them in place of the node's."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

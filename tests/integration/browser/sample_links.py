@@ -1,7 +1,5 @@
 """A sample link status for the web UI tests."""
 
-from __future__ import annotations
-
 from rocinante.server.interfaces import LinkState, LinkView
 
 DC2_LINK = LinkView(

@@ -1,7 +1,5 @@
 """Tests the list of agents in the web UI."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.browser.demo_node import XSS_PAYLOAD, report_agents

@@ -1,7 +1,5 @@
 """Tests that the Backends page shows problems first, and that an operator can drain, disable and enable a backend."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that an operator finds the balancers with a problem in a large fleet."""
 
-from __future__ import annotations
-
 import pytest
 from selenium import webdriver
 

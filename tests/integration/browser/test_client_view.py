@@ -1,7 +1,5 @@
 """Tests the web UI's client view, which shows the flows, stick table entries and rate limits of one address."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.ipvs.record_conversion import entries_to_records

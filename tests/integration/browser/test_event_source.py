@@ -1,7 +1,5 @@
 """Tests that a browser's EventSource resumes `/v1/events` after a reconnect by sending the last event ID."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.pb.etcd.rpc_pb2 import PutRequest

@@ -1,7 +1,5 @@
 """Tests the overview's picture of the datacenters, and what it says about a failover."""
 
-from __future__ import annotations
-
 import math
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests what a new user sees after `make run`."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests the web UI's flow table: filtering, paging, sorting, text selection and shareable URLs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the web UI of any node shows an on-call operator what is wrong, since when, and what to do."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import replace

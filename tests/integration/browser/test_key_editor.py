@@ -1,8 +1,6 @@
 """Tests the web UI's key editor, which must preserve exact bytes and never silently discard local or concurrent
 changes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,8 +1,6 @@
 """Tests the overview's timeline and incident list for the last hour, its getting-started steps and its compact node
 list."""
 
-from __future__ import annotations
-
 import pytest
 from selenium import webdriver
 

@@ -1,7 +1,5 @@
 """Tests the web UI's layout: addresses must not wrap, and the controls must be usable on a phone."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.browser.demo_node import report_agents

@@ -1,7 +1,5 @@
 """Tests the web UI's view of the clients that are currently rate limited."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.browser.demo_node import STICK_COUNT, XSS_PAYLOAD, put_rejections

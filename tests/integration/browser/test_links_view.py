@@ -1,7 +1,5 @@
 """Tests how the web UI shows and controls links to other datacenters."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

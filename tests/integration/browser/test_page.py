@@ -1,7 +1,5 @@
 """Tests the web UI in a real browser: the overview, cluster actions, themes, accessibility and login."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Iterator

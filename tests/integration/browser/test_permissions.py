@@ -1,8 +1,6 @@
 """Tests that the web UI disables actions that would be rejected and gives the reason: a missing permission, or a flow
 that belongs to another datacenter."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.backends.records import parse_backend_address

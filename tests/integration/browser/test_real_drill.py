@@ -1,7 +1,5 @@
 """Runs a drill from the web UI, with real gateways in two routed datacenters."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the web UI's search field finds everything that the UI shows, and reports when nothing matches."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.flows import FlowRecord, session_flow

@@ -3,8 +3,6 @@
 Chromium treats the local host as secure, so the sites have names under .test. It ignores ports when it selects cookies,
 so two proxies with one name are one site."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Tests how the web UI finds and shows sticky sessions."""
 
-from __future__ import annotations
-
 import time
 from hashlib import sha256
 

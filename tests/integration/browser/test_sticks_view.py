@@ -1,7 +1,5 @@
 """Tests the web UI's stick table view: searching, paging, sums, and clearing entries."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.browser.demo_node import STICK_COUNT, XSS_PAYLOAD, put_sticks, put_string_keys

@@ -1,7 +1,5 @@
 """Tests how the overview begins and shows evacuations, returns and drills."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import asdict, replace
 

@@ -1,7 +1,5 @@
 """Tests usability details of the web UI, such as filter hints, time zones, CSV export and narrow screens."""
 
-from __future__ import annotations
-
 import csv
 from pathlib import Path
 

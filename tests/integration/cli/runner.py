@@ -1,7 +1,5 @@
 """Runs the `rocinante` command and parses its output."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterator

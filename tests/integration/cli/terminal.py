@@ -1,7 +1,5 @@
 """Runs a command on a pseudo-terminal and captures its output."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

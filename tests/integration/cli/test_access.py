@@ -1,7 +1,5 @@
 """Tests `rocinante access token`, and the warnings of `rocinante config check` about unrestricted access."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

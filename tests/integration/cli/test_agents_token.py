@@ -1,7 +1,5 @@
 """Tests which credentials root's commands present on a host that runs only agents."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

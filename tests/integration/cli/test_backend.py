@@ -1,7 +1,5 @@
 """Tests `rocinante backend` and `client.backends` against real nodes. The tests write the balancers' reports."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Tests `rocinante certificate`, and how `rocinante config check` validates TLS files."""
 
-from __future__ import annotations
-
 import shutil
 from ipaddress import ip_address
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the table and JSON output and the exit statuses of the main subcommands against a real server."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Validates configuration examples with the programs that read them. The scenarios of each agent run the others."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.tools.netns.network import NamespaceNetwork

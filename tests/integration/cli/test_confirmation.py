@@ -1,7 +1,5 @@
 """Tests that destructive commands prompt for confirmation on a terminal and continue without a prompt in a script."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """Tests the CLI's CSV output (`-o csv`), including its protection against spreadsheet formula injection."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

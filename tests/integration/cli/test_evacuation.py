@@ -1,7 +1,5 @@
 """Tests evacuations through each interface, with a real node and real balancers whose traffic is simulated."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

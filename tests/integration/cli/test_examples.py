@@ -3,8 +3,6 @@
 Addresses are replaced with those of the test cluster, and system directories with the working directory of the test.
 Most lines run in this process, because starting a shell and an interpreter for each would be slow."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

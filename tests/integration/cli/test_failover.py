@@ -1,7 +1,5 @@
 """Tests `rocinante failover status` and its APIs against a real node. The tests write the balancers' reports."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from itertools import count

@@ -1,7 +1,5 @@
 """Tests `flow count`, `flow list --count` and `flow list --sort`, and their equivalents in the Python client."""
 
-from __future__ import annotations
-
 import json
 import time
 from dataclasses import replace

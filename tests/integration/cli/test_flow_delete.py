@@ -1,7 +1,5 @@
 """Tests `rocinante flow del` and `flow cut` with specific flows and with filters, and the client calls behind them."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests the input formats of `flow put`: the CLI's own output, JSON from other programs, and `conntrack -L` output."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests flow filters that match only one endpoint, and counts by source and by destination."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Callable

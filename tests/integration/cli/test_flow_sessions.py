@@ -1,7 +1,5 @@
 """Tests that the `flow` commands find sessions by their keys, and do not show hashes as addresses."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

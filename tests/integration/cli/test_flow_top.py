@@ -1,7 +1,5 @@
 """Tests `rocinante flow top`, both its one-time JSON and table output and its live view on a terminal."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading

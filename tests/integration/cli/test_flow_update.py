@@ -1,7 +1,5 @@
 """Tests conditional and partial flow writes from the CLI, and flows that have expired on arrival."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

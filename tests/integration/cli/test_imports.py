@@ -1,7 +1,5 @@
 """Tests that frequent commands do not import the slow libraries that they have no use for."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

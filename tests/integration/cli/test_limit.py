@@ -1,7 +1,5 @@
 """Tests `rocinante limit` and the `/v1/limits` REST routes against a real server."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests `rocinante link` against a real server."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -2,8 +2,6 @@
 
 tests/integration/node/test_names.py tests moves in a real cluster."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

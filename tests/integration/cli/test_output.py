@@ -1,7 +1,5 @@
 """Tests the CLI's output helpers: streamed tables, and JSON and YAML that contain no terminal control characters."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

@@ -1,7 +1,5 @@
 """Tests the command-line parsers for durations, integers, ports and endpoints."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests CLI behavior that requires a separate process: signals, pipes, terminals and standard input."""
 
-from __future__ import annotations
-
 import os
 import pty
 import shlex

@@ -1,7 +1,5 @@
 """Tests `rocinante secret`, and where a command sends the credentials that it finds on its host."""
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -1,8 +1,6 @@
 """Tests `snapshot save`, `verify` and `restore`. Every saved file must be restorable, and the restored state must equal
 the saved state."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests `snapshot backup`: verification, retention, free space checks, and the metrics derived from its history."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Tests how `rocinante status`, `events` and `top` show alerts, events and node load."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

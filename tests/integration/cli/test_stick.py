@@ -1,7 +1,5 @@
 """Tests `rocinante stick` against a real server."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests `rocinante stick put`, including with a real HAProxy, and how `stick get` looks up keys."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack
 from pathlib import Path

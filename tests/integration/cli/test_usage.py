@@ -1,7 +1,5 @@
 """Tests usage errors, help and shell completion, most of which need no cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

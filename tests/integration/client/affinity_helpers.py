@@ -1,7 +1,5 @@
 """Sample backends and flows for affinity tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,8 +1,6 @@
 """Adapts the asyncio client to the blocking client's interface, so that the same tests can run against both. Coroutines
 run on a dedicated event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

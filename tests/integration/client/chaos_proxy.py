@@ -3,8 +3,6 @@ applied it but before the response is delivered.
 
 The proxy does not parse HTTP. A key appears verbatim in the request bytes, which is enough to recognize the request."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from asyncio import StreamReader, StreamWriter

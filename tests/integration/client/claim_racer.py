@@ -6,8 +6,6 @@ In each round it prints one line when it is ready and another after a quarter of
 stdin before the first batch, so that all processes start together, and before the last batch, so that no round ends
 before the leader has been killed."""
 
-from __future__ import annotations
-
 import sys
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Fixtures and helpers that run the example programs against a cluster."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Builds, writes and reads flow records for client tests."""
 
-from __future__ import annotations
-
 import time
 
 from rocinante.client import Client, FlowChange, FlowSelection

@@ -5,8 +5,6 @@
 They run as separate processes because forking the test process would also copy the servers and threads of other tests.
 Each program exits with status 0 if all its children did."""
 
-from __future__ import annotations
-
 import importlib.abc
 import multiprocessing
 import os

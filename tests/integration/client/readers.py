@@ -1,7 +1,5 @@
 """Opens each kind of long-lived reader: mirrors, affinities, rate limits and the agents' watches."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Keys that are difficult to encode, shared by the gRPC and REST tests."""
 
-from __future__ import annotations
-
 from rocinante.limits import KEY_BYTES_MAX
 
 EDGE_CASE_KEYS = [

@@ -4,8 +4,6 @@ fully replicated nodes.
 The client's logic (node selection, retries, request IDs) does not depend on consensus, so stopping a server is enough
 to simulate a node failure. The node tests cover scenarios with real elections."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -5,8 +5,6 @@
 Each update writes the same value to the mark and the counters of all flows. Every fifth update deletes and reinserts
 half of the flows, so that they move to other rows and index slots."""
 
-from __future__ import annotations
-
 import sys
 from itertools import count
 from pathlib import Path

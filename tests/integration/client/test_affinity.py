@@ -1,7 +1,5 @@
 """Tests of `client.flows.affinity()` as a load balancer uses it, with threads and with asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import itertools

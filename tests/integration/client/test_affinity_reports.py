@@ -1,7 +1,5 @@
 """Tests what operators see of real affinities: the agent list, the metrics and the health summary."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of behavior specific to the asyncio client: a responsive event loop, cancellation and many concurrent tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

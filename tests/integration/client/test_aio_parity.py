@@ -1,7 +1,5 @@
 """Reruns the blocking client's tests of calls, watches, writers and mirrors against the asyncio client."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from types import ModuleType

@@ -1,8 +1,6 @@
 """Tests of the arguments that new users are likely to try: a single item for a list, a string for an address, wrong
 types."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import socket

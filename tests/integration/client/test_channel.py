@@ -1,7 +1,5 @@
 """Tests of the client's connections: all calls to a node share one connection, and each watch has its own."""
 
-from __future__ import annotations
-
 import gc
 import socket
 import threading

@@ -3,8 +3,6 @@
 ROCINANTE_LIVES=all runs the full size: 100,000 flows and five kills.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

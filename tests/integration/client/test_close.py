@@ -1,7 +1,5 @@
 """Tests the effects of closing: concurrent calls fail with a Rocinante error, and mirrored tables are freed."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests that the connect timeout grows for a slow node, but not for a dead one while another node responds."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a destructive call rejects an empty condition, and deletes everything only if it is told to."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Callable, Iterator

@@ -1,8 +1,6 @@
 """Tests that a write whose response is lost is retried and applied exactly once. A key's version counts how often it
 was written."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing

@@ -1,8 +1,6 @@
 """Tests that the code snippets in the README and the docs run unmodified, and that the programs in docs/examples work
 as described."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

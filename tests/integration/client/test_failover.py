@@ -1,7 +1,5 @@
 """Tests of the client's failover between nodes, and of its errors when no node can serve a request."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Tests of `client.flows.cut` by selection and by flow, over gRPC and REST."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.client import Client, FlowSelection, RestClient

@@ -1,7 +1,5 @@
 """Tests of bulk flow lookups over a real socket."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that a flow mirror equals the cluster's flow table at every log index, even when nodes fail."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests of flow claims, compare-and-set and partial updates through gRPC, asyncio and REST."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests that a flow watch neither loses nor repeats changes when its node fails."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Tests of the flow writer's batching, ordering and backpressure."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import Future
 from contextlib import closing

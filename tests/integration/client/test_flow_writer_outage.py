@@ -1,7 +1,5 @@
 """Tests of the flow writer during outages that outlast its timeout."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from typing import Any
 

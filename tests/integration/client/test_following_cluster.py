@@ -1,7 +1,5 @@
 """Tests that long-lived clients learn of new members while they are idle, and that mirrors spread out again."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from contextlib import ExitStack, closing, suppress

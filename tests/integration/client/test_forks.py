@@ -1,8 +1,6 @@
 """Tests that a client keeps working after a fork, both in the parent and in the children, which use their own request
 IDs."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

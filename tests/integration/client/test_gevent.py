@@ -1,7 +1,5 @@
 """Tests that client calls do not block other greenlets in a gevent process, such as a web server worker."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 The build uses Debian's Go module packages, so it downloads nothing. It takes half a minute of CPU time, which is too
 long for `make test-all`."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs the plain gRPC program of docs/balancer.md through the situations that a balancer meets."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import numpy as np

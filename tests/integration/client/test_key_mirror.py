@@ -1,7 +1,5 @@
 """Tests that a key mirror equals the cluster's keys at every revision, even when nodes fail."""
 
-from __future__ import annotations
-
 import random
 import threading
 

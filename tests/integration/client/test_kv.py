@@ -1,7 +1,5 @@
 """Tests of `client.kv` against a real server and state machine."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Tests that `client.kv.watch` delivers every event once and in order, even when its node fails."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

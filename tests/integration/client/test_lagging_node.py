@@ -1,7 +1,5 @@
 """Tests that mirrors and the agents' watches leave a lagging node, and report a problem while they cannot."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from contextlib import ExitStack, closing

@@ -1,8 +1,6 @@
 """Tests that `client.limits` shares counts between clients, which stand for separate processes, through a real server
 and state machine."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of the datacenter link calls of the gRPC and REST clients."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.client import (

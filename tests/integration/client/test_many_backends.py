@@ -1,7 +1,5 @@
 """Tests the counts of a table with more distinct backends than a response lists."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.client import Client

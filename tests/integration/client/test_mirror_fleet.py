@@ -1,7 +1,5 @@
 """Tests of the load that a fleet of flow mirrors puts on the nodes."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests that a lagging mirror loads a small table again, instead of replaying a long backlog."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ write may be lost, duplicated or reordered, and all replicas must converge.
 Each record carries its put's sequence number in the packet counter, so each flow's counter must increase in log
 order."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import Counter

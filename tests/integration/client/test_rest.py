@@ -1,7 +1,5 @@
 """Tests of `RestClient` against a real REST server."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace

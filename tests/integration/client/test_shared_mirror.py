@@ -1,8 +1,6 @@
 """Tests of the flow mirror that several processes share: readers never see a partial change, and the mirror outlives
 its updater process."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import os

@@ -1,7 +1,5 @@
 """Tests that the services of one client share their watches and threads, and still behave as if each were alone."""
 
-from __future__ import annotations
-
 import random
 import threading
 from contextlib import ExitStack, closing

@@ -1,8 +1,6 @@
 """Tests that a program that exits without closing its writer never loses records silently, regardless of how it
 exits."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

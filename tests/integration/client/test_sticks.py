@@ -1,7 +1,5 @@
 """Tests of `client.sticks` against a real server and state machine."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.client import Client, EventKind

@@ -1,7 +1,5 @@
 """Tests of the `rocinante.testing` pytest plugin from a user's point of view."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.client import Client

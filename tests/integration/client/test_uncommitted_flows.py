@@ -1,7 +1,5 @@
 """Tests of the delivery of uncommitted flows to watches."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.client import Client, EventKind, FlowWatch

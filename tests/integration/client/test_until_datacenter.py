@@ -1,7 +1,5 @@
 """Tests of `until="applied:dc2"`, which makes a write wait until another datacenter has applied it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Tests of the behavior that key, flow and stick table watches share: how they end and where they resume."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests that every kind of watcher starts again after its cluster lost data, even if the new log is already longer."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import ExitStack, closing
 

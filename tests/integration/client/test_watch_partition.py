@@ -1,7 +1,5 @@
 """Tests that watches on a node that is partitioned from its peers move to another node, without gaps or duplicates."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Tests how an affinity uses the write stream when connections break, stall or are refused."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests an affinity's write stream against real nodes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Builds records for a `FlowWriter` and reads back what it wrote."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rocinante.client import Client

@@ -1,7 +1,5 @@
 """Runs `rocinante dev` for a test."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

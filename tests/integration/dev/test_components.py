@@ -1,8 +1,6 @@
 """Tests the components of `rocinante dev`: the capability check, leadership transfers, the command input, and the live
 and plain views."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

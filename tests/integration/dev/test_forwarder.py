@@ -1,7 +1,5 @@
 """Tests the TCP forwarder between development datacenters: forwarding, partitions and bounded buffering."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import threading

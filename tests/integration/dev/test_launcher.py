@@ -1,8 +1,6 @@
 """Tests `rocinante dev` with real nodes: its interactive commands, the ways it can exit, and that it leaves no process
 behind."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re
@@ -50,7 +48,7 @@ def is_voting(url: str) -> bool:
     """A node that starts after the first election must catch up first."""
     try:
         status = get_status(url)
-    except (httpx.HTTPError, ValueError):
+    except httpx.HTTPError, ValueError:
         return False
     return bool(status.get("leader")) and Alarm.CATCHING_UP not in str(status["alarms"])
 

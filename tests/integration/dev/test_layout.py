@@ -1,7 +1,5 @@
 """Tests how `rocinante dev` assigns ports and directories to one cluster or to several datacenters."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Tests the launcher's child processes: their states, how they exit, and that they never outlive the launcher."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys
@@ -24,7 +22,7 @@ def read_proc_state(pid: int) -> str:
     exist."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""
 
 

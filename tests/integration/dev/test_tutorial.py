@@ -3,8 +3,6 @@
 The `sh` block starts the first terminal, `text` blocks are typed into it, and `console` blocks run in one Bash process.
 The ports are moved to a free range. `make run` becomes `rocinante dev`, so nothing is installed or captured."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """A scripted run of every `etcdctl` subcommand, with arguments and expected output."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A fake remote datacenter that pulls changes from a node's link service in process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from types import SimpleNamespace

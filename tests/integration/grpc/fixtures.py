@@ -1,7 +1,5 @@
 """Fixtures that serve a `LocalNode` over gRPC."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

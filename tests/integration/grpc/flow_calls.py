@@ -1,7 +1,5 @@
 """Raw gRPC calls to the Flow service."""
 
-from __future__ import annotations
-
 from rocinante.flows import FlowRecord, FlowTuple, TcpState, encode_batch
 from rocinante.formats import flow_messages
 from rocinante.pb.v1 import flow_pb2 as pb

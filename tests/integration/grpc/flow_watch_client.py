@@ -1,7 +1,5 @@
 """A raw gRPC client for flow watches."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rocinante.flows import FlowRecord, decode_batch

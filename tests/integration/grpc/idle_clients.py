@@ -1,8 +1,6 @@
 """Passive HTTP clients that hold streams open on every node of a cluster: web UI event streams, as browsers do, and
 watches through etcd's JSON gateway."""
 
-from __future__ import annotations
-
 import json
 import selectors
 import socket

@@ -1,7 +1,5 @@
 """Raw gRPC calls to the etcd KV service."""
 
-from __future__ import annotations
-
 from rocinante.pb.etcd import rpc_pb2 as pb
 from tests.integration.grpc.raw_client import RawGrpcClient
 

@@ -1,16 +1,13 @@
 """A minimal gRPC client that exposes method paths, messages, status codes and metadata exactly as they are sent."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import grpc
 from google.protobuf.message import Message
 
 from rocinante import limits
 
-M = TypeVar("M", bound=Message)
 Metadata = Sequence[tuple[str, str]]
 CHANNEL_OPTIONS = [
     ("grpc.max_send_message_length", 64 * limits.MIB),
@@ -35,7 +32,7 @@ class RawGrpcClient:
     def close(self) -> None:
         self.channel.close()
 
-    def call(
+    def call[M: Message](
         self,
         path: str,
         request: Message | bytes,
@@ -48,7 +45,7 @@ class RawGrpcClient:
         method = self.channel.unary_unary(path, _serialize, response_type.FromString)
         return method(request, timeout=timeout_s, metadata=metadata)  # type: ignore[no-any-return]
 
-    def call_with_trailing(
+    def call_with_trailing[M: Message](
         self, path: str, request: Message | bytes, response_type: type[M], *, metadata: Metadata = ()
     ) -> tuple[M, dict[str, str]]:
         method = self.channel.unary_unary(path, _serialize, response_type.FromString)
@@ -69,7 +66,7 @@ class RawGrpcClient:
     def future(self, path: str, request: Message, response_type: type[Message], timeout_s: float = WAIT_S) -> Any:
         return self.channel.unary_unary(path, _serialize, response_type.FromString).future(request, timeout=timeout_s)
 
-    def stream(
+    def stream[M: Message](
         self,
         path: str,
         request: Message,
@@ -81,7 +78,7 @@ class RawGrpcClient:
         """Starts a server-streaming call and returns a cancelable iterator of responses."""
         return self.duplex(path, iter([request]), response_type, timeout_s, metadata=metadata)
 
-    def duplex(
+    def duplex[M: Message](
         self,
         path: str,
         requests: Iterator[Message],

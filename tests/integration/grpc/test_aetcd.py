@@ -4,8 +4,6 @@ clashing with ours.
 aetcd registers the same message names in protobuf's default descriptor pool, while ours are in a separate pool
 (rocinante/pb/pool.py)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

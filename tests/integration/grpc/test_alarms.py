@@ -1,7 +1,5 @@
 """etcd's alarms: clients activate, list and deactivate them, and they block the same requests as in etcd."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import grpc

@@ -4,8 +4,6 @@ access file.
 To renew, list or revoke a lease, or to attach a key to it, a user needs permission for the keys attached to the lease
 (etcd's `checkLeaseRenew`, `checkLeaseLeases` and `checkPutAuth`). Debian's etcd does not check this yet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from queue import Queue

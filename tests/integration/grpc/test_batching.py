@@ -1,8 +1,6 @@
 """Tests of request batching. Single-key writes and gets that arrive together are executed as a batch, and each gets the
 same result as it would alone."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator, Sequence

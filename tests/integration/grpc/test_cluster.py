@@ -1,7 +1,5 @@
 """Tests of the rocinante.v1.Cluster and rocinante.v1.Admin services over a real socket."""
 
-from __future__ import annotations
-
 import threading
 from hashlib import blake2b
 

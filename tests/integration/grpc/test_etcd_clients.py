@@ -1,8 +1,6 @@
 """Tests of the errors that etcd clients receive when the cluster is unavailable. These clients act on both the status
 code and the exact message."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 

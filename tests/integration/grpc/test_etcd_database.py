@@ -1,8 +1,6 @@
 """Tests of the etcd snapshot file and the HashKV hash. Both are identical for in-memory and on-disk keys, and are
 computed in bounded memory."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Iterator
 from concurrent.futures import CancelledError

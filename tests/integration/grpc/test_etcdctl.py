@@ -1,7 +1,5 @@
 """Tests of the unmodified etcdctl (Debian's etcd-client package) against the gRPC server."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Callable

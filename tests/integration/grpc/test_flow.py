@@ -1,7 +1,5 @@
 """Tests of the rocinante.v1.Flow service, except for Watch, over a real socket."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests `Flow.Write` as a client with generated stubs sees it."""
 
-from __future__ import annotations
-
 import gc
 import json
 import random

@@ -5,8 +5,6 @@ releases. They use a few *contested* flows like locks: the winner checks its flo
 one after that, and then claims it again and repeats the release with its old request ID. A second winner, a lost write
 or a release that is applied twice makes an owner's check or release fail."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

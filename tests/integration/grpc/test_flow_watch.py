@@ -1,7 +1,5 @@
 """Tests of rocinante.v1.Flow/Watch over a real socket."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

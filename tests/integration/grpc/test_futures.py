@@ -1,8 +1,6 @@
 """Tests of `FutureBridge` (awaiting thread futures on the event loop, and running coroutines without a task) and of
 `WakeupEvent`."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests of the etcdserverpb.KV service over a real socket, backed by the real state machine."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of range responses that exceed the per-request memory limit. They are sent complete, in chunks."""
 
-from __future__ import annotations
-
 import gc
 from base64 import b64decode, b64encode
 from collections.abc import Iterator

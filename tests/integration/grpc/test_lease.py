@@ -1,7 +1,5 @@
 """Lease tests that the differential tests in tests/differential/etcd do not cover."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 

@@ -1,8 +1,6 @@
 """Tests of the link service as seen by a subscribing datacenter. An interrupted full sync resumes where it stopped, and
 stick entries, large deletes and the flows of a third datacenter are replicated correctly."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 Patroni keeps its leader lock in a Rocinante cluster while many web UI streams and watches are open on every node. The
 primary is killed, and the standby takes over."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal
@@ -73,7 +71,7 @@ class PatroniDatabase:
     def state(self) -> dict[str, Any]:
         try:
             status: dict[str, Any] = httpx.get(self._url, timeout=2, trust_env=False).json()
-        except (httpx.HTTPError, ValueError):
+        except httpx.HTTPError, ValueError:
             return {}
         return status
 

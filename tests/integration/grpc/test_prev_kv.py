@@ -1,8 +1,6 @@
 """Tests of deletes that request the previous values of many keys. The node reads the values outside the state machine's
 apply path, and a retry in the same session returns them again."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

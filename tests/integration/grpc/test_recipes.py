@@ -1,7 +1,5 @@
 """Tests of the etcd Lock and Election services, including comparisons with a real etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

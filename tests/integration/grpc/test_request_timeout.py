@@ -1,7 +1,5 @@
 """Tests of the default request timeout (`timers.requestTimeoutMs`) over gRPC and REST."""
 
-from __future__ import annotations
-
 import http.client
 from collections.abc import Callable
 from typing import Any

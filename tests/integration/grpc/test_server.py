@@ -4,8 +4,6 @@ shutdown.
 An oversized request is rejected before it is parsed, so the server never sees the malformed suffix that these tests
 append."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -1,7 +1,5 @@
 """Tests that no key is read on the event loop while the disk is slow, because the loop also handles peer heartbeats."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from threading import get_ident

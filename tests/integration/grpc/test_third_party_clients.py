@@ -3,8 +3,6 @@
 Each client gets its own environment, because two of them install the same module, `etcd3`, and none is compatible with
 our protobuf version."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

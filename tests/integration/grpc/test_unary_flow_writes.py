@@ -1,7 +1,5 @@
 """Tests small unary flow writes. Those of `Flow.Update` join the rounds of the write streams."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.errors import ResourceExhausted, Unavailable

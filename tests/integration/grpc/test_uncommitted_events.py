@@ -1,7 +1,5 @@
 """Tests of uncommitted flow changes, which are sent to watches before they are committed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

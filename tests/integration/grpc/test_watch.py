@@ -1,8 +1,6 @@
 """Tests of etcdserverpb.Watch over a real socket. tests/differential/etcd compares the delivered events with those of a
 real etcd."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import grpc

@@ -1,8 +1,6 @@
 """Runs the same writes and watches against the server and a real etcd. A client must get the same events and be able to
 resume in the same way."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of flow watches as a fleet uses them: many at once, with snapshots, heartbeats, merging and reassignments."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import grpc

@@ -1,8 +1,6 @@
 """Tests of watches on a node that has lost its leader. Watches whose client can fail over are closed, and the others
 keep waiting."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc

@@ -3,8 +3,6 @@
 Tests use the default transport, and those marked `either_transport` also run on grpcio.
 `ROCINANTE_TEST_TRANSPORT=grpcio` runs the remaining ones on grpcio, as `make test-grpcio` does."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

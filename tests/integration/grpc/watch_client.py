@@ -1,7 +1,5 @@
 """A step-by-step test client for etcdserverpb.Watch, and helpers for the writes that it observes."""
 
-from __future__ import annotations
-
 import queue
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A client of `Flow.Write` that uses only grpcio and the generated messages."""
 
-from __future__ import annotations
-
 from itertools import count
 from queue import SimpleQueue
 

@@ -4,8 +4,6 @@ count.
 The tests share one cluster and must run in order. The cluster starts with one node, so that every membership error is
 visible: a node that leaves too late or becomes a voter too early causes a loss of quorum."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

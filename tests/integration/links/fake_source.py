@@ -1,7 +1,5 @@
 """Runs a subscriber in virtual time against a fake source that sends scripted responses."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from concurrent.futures import Future

@@ -5,8 +5,6 @@ Each site has its own network namespace. The bridge of tests/faults delays and d
 kernel's TCP retransmits. The scenario needs its own process because it moves into the clients' namespace.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

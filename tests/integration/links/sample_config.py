@@ -1,7 +1,5 @@
 """A sample cluster configuration and a remote datacenter to pull from."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.config import ClusterConfig, DatacenterConfig, NodeConfig

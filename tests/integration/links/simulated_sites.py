@@ -1,7 +1,5 @@
 """Two linked datacenters in virtual time, and a client that sends single requests to one of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from types import SimpleNamespace

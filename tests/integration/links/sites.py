@@ -3,8 +3,6 @@
 Flows are identified by a number, and the versions of a flow by its packet counter.
 """
 
-from __future__ import annotations
-
 import itertools
 import shutil
 import time

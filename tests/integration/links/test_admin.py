@@ -1,7 +1,5 @@
 """Tests of the link actions that take over or delete the flows of another datacenter."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

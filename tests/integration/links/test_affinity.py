@@ -1,7 +1,5 @@
 """Tests of flow affinity for load balancers in two linked datacenters."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the agents of a returning datacenter do not write their backlogs over the other one's later decisions."""
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from functools import partial
 from itertools import takewhile

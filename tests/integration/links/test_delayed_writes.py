@@ -1,7 +1,5 @@
 """Tests the nodes' rules for delayed writes, for the causes of deletions, and for the gate. Time is virtual."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.client.flow_messages import FLOW_DELETE, FLOW_GET, FLOW_UPDATE, FLOW_WATCH

@@ -1,7 +1,5 @@
 """Tests of replicated flows during an interrupted full sync, and when the source has lost its history."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

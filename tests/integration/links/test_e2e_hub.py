@@ -1,7 +1,5 @@
 """Tests of three datacenters in a hub topology whose clocks differ by an hour."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Tests that no flow update is lost or duplicated when the leaders on both sides of a link crash or stall under
 load."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Tests of flow replication while the link between two datacenters is partitioned or stalled, and after it heals."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tests of the loss and return of a datacenter and of overloaded links, as observed by clients and operators."""
 
-from __future__ import annotations
-
 import math
 import random
 import time

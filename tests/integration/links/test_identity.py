@@ -1,7 +1,5 @@
 """Tests that links reach only the intended datacenter, and of the procedures in docs/links.md that use backups."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

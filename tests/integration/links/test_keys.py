@@ -1,7 +1,5 @@
 """Tests of key replication between two real clusters, which all tests in this file share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

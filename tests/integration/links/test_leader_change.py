@@ -1,8 +1,6 @@
 """Tests that a node replicates from other datacenters while it is the leader, and again each time it regains
 leadership."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

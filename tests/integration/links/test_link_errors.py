@@ -1,8 +1,6 @@
 """Tests that an incompatible datacenter is reported with an actionable error while the cluster keeps serving
 requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

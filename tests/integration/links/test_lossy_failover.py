@@ -1,7 +1,5 @@
 """Failover between three datacenters over links with a round trip of 80 ms and 1 % packet loss."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -2,8 +2,6 @@
 
 `make partitions` runs 100 partitions with three nodes per datacenter and checks the recovery time."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

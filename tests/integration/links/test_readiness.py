@@ -1,7 +1,5 @@
 """Tests of the remote datacenters that a starting cluster waits for before it reports its links as ready."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace

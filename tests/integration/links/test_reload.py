@@ -1,8 +1,6 @@
 """Tests of changing the datacenters and the shared keys at run time (SIGHUP). A datacenter that is down must not make a
 node unready."""
 
-from __future__ import annotations
-
 import os
 import signal
 from functools import partial

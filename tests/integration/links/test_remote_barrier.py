@@ -1,7 +1,5 @@
 """Tests of waiting for a write to reach another datacenter when the local cluster has just been bootstrapped."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

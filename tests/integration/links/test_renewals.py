@@ -1,7 +1,5 @@
 """Tests renewals and filtered deletions between two real datacenters, as clients and mirrors see them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the one-shot full sync with which a datacenter recovers its own lost flows."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Direct tests of the rules in docs/internals/links.md by which a node confirms, completes and recovers a replica."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Direct tests of the rules C3 and C4 in docs/internals/links.md, with a real subscriber and scripted messages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future

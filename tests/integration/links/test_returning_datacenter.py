@@ -1,7 +1,5 @@
 """Tests that the balancers of a returning datacenter move no client. Time is virtual, so fixed waits are exact."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.formats.datacenter_links import LinkAction

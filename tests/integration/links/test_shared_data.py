@@ -1,7 +1,5 @@
 """Scripted scenarios on real nodes with simulated time: verification, full stores, retirement and a wipe."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random

@@ -1,8 +1,6 @@
 """Tests of how the subscriber selects a source node: it skips unresponsive nodes and prefers followers to the
 leader."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

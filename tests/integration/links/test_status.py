@@ -1,8 +1,6 @@
 """Tests of the link status and readiness of real clusters, and of the operator's procedure when a datacenter is
 lost."""
 
-from __future__ import annotations
-
 import http.client
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests with real nodes that the states of backends do not share the fate of the flows around them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

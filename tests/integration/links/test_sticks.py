@@ -1,7 +1,5 @@
 """Tests that stick tables, including rate limit counters, converge across two datacenters, also after a partition."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Direct tests of the rules S, D, R8 and R9 in docs/internals/links.md, each with one real end of a stream."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from types import SimpleNamespace

@@ -1,8 +1,6 @@
 """Tests of background verification: a subscriber compares its replica with the source by digest and repairs
 differences."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests that a leader serves nothing while its cluster version is only replayed. Time is virtual."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.errors import Unavailable

@@ -1,7 +1,5 @@
 """Generates background load and reads flow watches in link tests."""
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from typing import Self

@@ -1,7 +1,5 @@
 """A three-node cluster that many tests share, because nodes take seconds to start. It is repaired before each test."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

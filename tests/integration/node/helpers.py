@@ -1,7 +1,5 @@
 """Helpers for tests with real node processes: fast timers, background writers, HTTP requests, logs and metrics."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

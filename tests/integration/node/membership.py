@@ -1,7 +1,5 @@
 """Helpers that change a cluster's membership and wait until the nodes agree on it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rocinante.client import Client
@@ -37,7 +35,7 @@ def change_membership(
         with Client([cluster.endpoint(number) for number in numbers]) as client:
             try:
                 request_change(client)
-            except (Unavailable, OutcomeUnknown, AlreadyExists, NotFound, FailedPrecondition):
+            except Unavailable, OutcomeUnknown, AlreadyExists, NotFound, FailedPrecondition:
                 pass
         return get_members(cluster, numbers[0]) == expected
 

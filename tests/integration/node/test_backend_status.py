@@ -1,7 +1,5 @@
 """Tests the verdicts and the events on backends in a cluster of real nodes, across a leader change and a restore."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.backends.records import BalancerReport, encode_report

@@ -1,7 +1,5 @@
 """Tests that a node sends no backup through any API unless it can confirm that it has all acknowledged writes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener

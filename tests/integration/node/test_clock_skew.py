@@ -1,7 +1,5 @@
 """Tests that the cluster time tolerates incorrect wall clocks on real nodes and can be corrected."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,8 +1,6 @@
 """Tests that a node finds its data directory by node ID, even after a rename, and ignores directories that were set
 aside."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

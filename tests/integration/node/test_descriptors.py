@@ -1,7 +1,5 @@
 """Tests that a node reserves file descriptors for its files and peers when clients exceed the process limit."""
 
-from __future__ import annotations
-
 import resource
 import socket
 from collections.abc import Iterator

@@ -1,8 +1,6 @@
 """Tests the error messages and exit statuses of a node that fails to start or has to exit. systemd acts on the
 status."""
 
-from __future__ import annotations
-
 import json
 import resource
 import shutil

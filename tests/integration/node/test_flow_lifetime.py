@@ -1,7 +1,5 @@
 """Tests flow expiry on real nodes: timeouts, wall clock jumps, mass expiry and a full flow table."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that a cluster keeps serving when its leader is low on disk space or its certificate expires."""
 
-from __future__ import annotations
-
 import ssl
 import time
 from datetime import UTC, datetime, timedelta

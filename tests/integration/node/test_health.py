@@ -1,7 +1,5 @@
 """Tests that readiness and liveness reflect a node's progress, and that all health probes agree."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests that nodes without data start no second history, and that two histories are never taken for one."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

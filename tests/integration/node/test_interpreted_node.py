@@ -1,7 +1,5 @@
 """Tests a cluster in which one node runs the compiled modules from their source."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import time

@@ -1,8 +1,6 @@
 """Tests the on-disk key store on real nodes: crash recovery, wiped followers, backups and upgrades from earlier
 releases."""
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import replace

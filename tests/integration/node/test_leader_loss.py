@@ -1,7 +1,5 @@
 """Tests that no acknowledged write is lost when a leader crashes, is paused, rejoins or transfers leadership."""
 
-from __future__ import annotations
-
 import threading
 import time
 from pathlib import Path

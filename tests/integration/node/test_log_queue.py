@@ -1,7 +1,5 @@
 """Tests that a stalled log reader blocks neither a node nor an agent, and that the newest lines are kept."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

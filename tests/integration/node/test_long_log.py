@@ -1,7 +1,5 @@
 """Tests a Raft log that is larger than the node's in-memory entry cache."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

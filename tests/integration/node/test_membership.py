@@ -1,7 +1,5 @@
 """Tests membership changes in a running cluster: adding, promoting and removing nodes, including the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

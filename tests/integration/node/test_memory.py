@@ -1,8 +1,6 @@
 """Tests `storage: memory`, which behaves like disk storage and appears in the status, but loses a node's data on
 restart."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,8 +1,6 @@
 """Tests that all nodes report the same cluster health, and that a node receives the events it missed while it was
 down."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.version import __version__

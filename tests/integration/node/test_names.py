@@ -1,7 +1,5 @@
 """Tests real nodes that use host names as their addresses."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that a new cluster has all features as soon as it accepts a request."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,8 +1,6 @@
 """Tests how a process claims one of the configured nodes, with real processes and ports, and the lookup of the default
 route's interface."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,8 +1,6 @@
 """Tests that reading a stopped node's data directory does not modify it, for any user and on a read-only file
 system."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests what real nodes report about a paused or disabled node, and about a service whose balancers were killed."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

@@ -1,8 +1,6 @@
 """Tests that the peer service rejects and counts unknown senders and malformed messages, and that they do not harm the
 node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from hashlib import blake2b

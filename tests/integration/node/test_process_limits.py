@@ -1,7 +1,5 @@
 """Tests a node under low limits on open files and threads."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from contextlib import closing

@@ -1,8 +1,6 @@
 """Tests the state quotas: an alarm is raised near the limit, deletes still work at the limit, and old revisions are
 compacted automatically."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import grpc

@@ -1,7 +1,5 @@
 """Tests that a wiped or removed node participates in the cluster again only when that is safe."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests configuration reloads: SIGHUP applies some options at run time and logs those that require a restart."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

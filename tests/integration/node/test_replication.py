@@ -1,7 +1,5 @@
 """Tests replication in a three-node cluster: a write through any node is immediately readable on all others."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.node.helpers import ConcurrentWriters, other_nodes, send_rest, wait_drained

@@ -1,8 +1,6 @@
 """Tests pending requests: promises, waits for an applied index, and the bounded ingress queue in front of the
 driver."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from concurrent.futures import Future, InvalidStateError, wait

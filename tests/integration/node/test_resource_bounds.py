@@ -1,7 +1,5 @@
 """Tests that memory and disk usage stay bounded under steady writes."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """Tests restoring a lost cluster from a backup, with real processes and the `rocinante` command. Covers the data, the
 clients, and the rejection of nodes that predate the restore."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests a member whose data directory is replaced by an outdated copy, as in a virtual machine rollback."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests log compaction, and snapshot transfer to nodes that need entries that have been compacted."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Tests the probe server that holds the REST port during startup, and the handover of its sockets to the REST
 server."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

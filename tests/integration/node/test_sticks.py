@@ -1,8 +1,6 @@
 """Tests stick tables on a real cluster: acknowledged entries survive the crash of any node and expire on all nodes
 together."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from pathlib import Path

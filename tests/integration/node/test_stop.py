@@ -1,7 +1,5 @@
 """Tests stopping a node by signal or through the REST API, and disabling its gRPC interface."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

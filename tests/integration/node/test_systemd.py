@@ -1,8 +1,6 @@
 """Tests sd_notify(3) and structured journal logging over real datagram sockets. tests/e2e/systemd uses the real
 journal."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests migrating a real cluster to TLS under writes, and the errors that clients get on a TLS mismatch."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import httpx

@@ -1,7 +1,5 @@
 """Tests access tokens for gRPC, REST and peer connections on real nodes, and token rotation without downtime."""
 
-from __future__ import annotations
-
 import base64
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """Tests the procedure that SECURITY.md gives for a libnghttp2 advisory, and the cluster on h2 that results from it."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import threading

@@ -1,8 +1,6 @@
 """Tests that a write from an unmodified etcd client is reported as unknown and never applied twice while the followers
 are paused."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

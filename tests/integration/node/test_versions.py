@@ -1,8 +1,6 @@
 """Tests mixed-version clusters and data in a newer format. The next release is simulated by renumbering the current
 one."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """Tests watches whose node crashes, restarts without the events that they need, or lags behind the node that served
 them before."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 

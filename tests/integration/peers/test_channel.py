@@ -1,7 +1,5 @@
 """Tests for peer channels: reconnection, deduplicated logging and queued messages."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Builds flows as JSON objects for REST tests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -1,7 +1,5 @@
 """Serves a `LocalNode` over REST and provides an HTTP client for it."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Builds and writes stick table entries for REST tests."""
 
-from __future__ import annotations
-
 from rocinante.server.api.handlers.stick_tables import build_put_body
 from rocinante.state.command import CommandKind
 from rocinante.stick_tables import TYPES, Column, KeyType, StickTable, Value, encode_data, table_bytes

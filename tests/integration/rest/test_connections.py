@@ -3,8 +3,6 @@
 Health endpoints must respond despite idle or slow connections and busy worker threads. Clients that hold a connection
 without using it are disconnected."""
 
-from __future__ import annotations
-
 import select
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Tests the JSON gateway for the etcd API. tests/differential/etcd compares its responses with those of a real etcd."""
 
-from __future__ import annotations
-
 import base64
 import json
 import threading

@@ -1,7 +1,5 @@
 """Tests the server-sent event stream at `GET /v1/events`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests deleting flows by filter (`DELETE /v1/flows`) and cutting their connections (`POST /v1/flows/cut`)."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante import limits

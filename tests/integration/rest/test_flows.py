@@ -1,7 +1,5 @@
 """Tests the REST endpoints for flows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.client import HTTPConnection

@@ -1,11 +1,9 @@
 """Tests that gRPC and REST respond identically to the same valid and invalid flow requests."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterator
 from itertools import product
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlencode
 
 import grpc
@@ -27,7 +25,6 @@ PUT, GET, LIST, DELETE, COUNT, RANK = (
 )
 NOW_MS = 1_800_000_000_000
 BINARY_HEADERS = {"Content-Type": "application/octet-stream"}
-A = TypeVar("A", bound=Message)
 
 
 @pytest.fixture
@@ -51,7 +48,7 @@ def call_rest(rest: RestHarness, method: str, path: str, query: dict[str, Any], 
     return body
 
 
-def call_grpc(wire: RawGrpcClient, path: str, request: Message, response: type[A]) -> A | str:
+def call_grpc[A: Message](wire: RawGrpcClient, path: str, request: Message, response: type[A]) -> A | str:
     """Sends a gRPC request and returns the response, or the error code."""
     try:
         result = wire.call(path, request, response)

@@ -2,8 +2,6 @@
 
 The gRPC port also serves REST, because etcd uses one port for both and its tools rely on that."""
 
-from __future__ import annotations
-
 import json
 import socket
 import ssl

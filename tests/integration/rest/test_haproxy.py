@@ -1,7 +1,5 @@
 """Tests HAProxy in front of real nodes, with the configuration from docs/operations.md."""
 
-from __future__ import annotations
-
 import csv
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that `iter_json_array` agrees with `json.loads` and rejects oversized input before parsing all of it."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,8 +1,6 @@
 """Tests the REST endpoints for keys, and the download at `GET /v1/snapshot` that `rocinante snapshot` verifies and
 restores."""
 
-from __future__ import annotations
-
 import base64
 import time
 from collections.abc import Iterator

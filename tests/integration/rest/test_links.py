@@ -1,8 +1,6 @@
 """Tests the REST endpoints for datacenter links, and waiting for a datacenter with `GET /v1/applied?datacenter=dc2` or
 a write's `until` parameter."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from typing import NoReturn
 

@@ -1,7 +1,5 @@
 """Tests the HTTP/1 listener: request and response framing, and client identity."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import re

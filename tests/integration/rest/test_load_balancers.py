@@ -1,7 +1,5 @@
 """Tests requests from load balancers and monitoring systems: arbitrary or missing Host headers, OPTIONS and HEAD."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests the REST endpoints for membership changes, which correspond to `rocinante members`."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.identity import format_id, server_id

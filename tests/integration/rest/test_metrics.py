@@ -1,7 +1,5 @@
 """Tests the Prometheus metrics at `/metrics`."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

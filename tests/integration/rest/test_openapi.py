@@ -1,7 +1,5 @@
 """Tests that the OpenAPI document is valid and complete, and that real responses match it."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

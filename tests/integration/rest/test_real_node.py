@@ -1,7 +1,5 @@
 """Tests REST behavior that needs real node processes instead of a `LocalNode`."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the status, health and admin endpoints, and the behavior that all REST requests have in common."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests the REST endpoints for stick tables."""
 
-from __future__ import annotations
-
 import json
 from urllib.parse import quote
 

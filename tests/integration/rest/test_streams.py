@@ -1,7 +1,5 @@
 """Tests watches and event streams: their shared limit, the process's thread limit, and delivery through nginx."""
 
-from __future__ import annotations
-
 import _thread
 import json
 import socket

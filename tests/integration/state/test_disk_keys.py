@@ -1,7 +1,5 @@
 """Tests of the on-disk key store at process exit."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the lock on a data directory excludes other processes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of storage with real write failures from the kernel: a file size limit and a full disk."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of replacing the contents of a data directory on a mount point and on overlayfs."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

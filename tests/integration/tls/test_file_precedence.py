@@ -1,7 +1,5 @@
 """Tests that explicit TLS file arguments override the environment variables."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

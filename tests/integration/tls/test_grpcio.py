@@ -1,7 +1,5 @@
 """Tests clusters that use the grpcio transport, with and without TLS."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 from types import SimpleNamespace

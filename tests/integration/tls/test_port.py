@@ -1,7 +1,5 @@
 """Tests for a gRPC port with TLS: which clients it accepts, and the errors that other clients get."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests that running clients reload their TLS files when they reconnect."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

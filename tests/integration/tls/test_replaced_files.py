@@ -1,7 +1,5 @@
 """Tests that a node validates new TLS files first and never replaces working files with invalid ones."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from datetime import timedelta

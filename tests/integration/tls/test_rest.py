@@ -1,7 +1,5 @@
 """Tests for the REST API and the web UI over TLS."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Iterator

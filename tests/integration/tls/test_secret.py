@@ -1,7 +1,5 @@
 """Tests real clusters whose TLS and authentication come from the secret."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that etcdctl and curl work over TLS with their standard options."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tracks which connections of a fleet must work by now, and which writes a site must not accept yet."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -9,8 +9,6 @@ A decision is a claim, a move or a release. It overrides:
 
 If no rule applies to two decisions, either may win."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Load balancers with real affinities, their sites, and the faults that can happen to them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from copy import copy

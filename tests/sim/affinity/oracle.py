@@ -10,8 +10,6 @@ release or an expiry may have ended the flow. Only such a lookup *accepts any ba
 
 Once everything has been connected for a while, the next result is the only permitted one."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Final

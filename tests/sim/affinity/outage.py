@@ -1,7 +1,5 @@
 """One scenario: a site is down for long, its load balancers keep deciding, and it returns before its links do."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Runs the blocking client in virtual time. Its threads are greenlets, which switch only where the client waits."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import traceback
@@ -9,7 +7,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from types import SimpleNamespace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import pytest
 from greenlet import getcurrent, greenlet
@@ -17,7 +15,6 @@ from greenlet import getcurrent, greenlet
 from rocinante.client import blocking_primitives
 from tests.sim.scheduler import ScheduledHost, Scheduler, SimulationFailure
 
-T = TypeVar("T")
 CALL_S_MAX: Final = 30.0
 _POLL_S: Final = 0.005
 _CLIENT_MODULES: Final = (
@@ -44,7 +41,7 @@ class Process:
         self.is_threaded = True
         """False if its callers behave like asyncio tasks, which leave their writes to the affinity's thread."""
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Calls a function in a new thread, and runs the simulation until it returns."""
         scheduler = self.scheduler
         thread = SimThread(function, process=self)
@@ -99,7 +96,7 @@ class SimThread(greenlet):  # type: ignore[misc]  # it has no types
         self.parent.switch()
         return bool(future.done())
 
-    def run_blocking(self, function: Callable[[], T]) -> T:
+    def run_blocking[T](self, function: Callable[[], T]) -> T:
         return function()
 
     def call_soon(self, function: Callable[[], object]) -> None:

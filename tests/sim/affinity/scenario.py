@@ -1,7 +1,5 @@
 """One scenario: clients visit load balancers during overlapping faults, and finally all load balancers must agree."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import re

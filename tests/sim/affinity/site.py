@@ -1,13 +1,11 @@
 """A site of the failover simulation that also serves clients, through the real gRPC router and services."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import lru_cache, partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from unittest import mock
 
 from rocinante.client.affinity.stored import parse_stored
@@ -31,14 +29,13 @@ from tests.sim.failover.plan import FLOWS_MAX, Plan
 from tests.sim.failover.site import Site
 from tests.sim.scheduler import EPOCH_NS, Scheduler
 
-T = TypeVar("T")
 _LAG_TOLERANCE_S: Final = 2.0
 _SLOW_ORIGIN_DELAY_S: Final = 4.0
 _FILLERS: Final = [FlowRecord(f"tcp 203.0.113.1:{1000 + number} > 203.0.113.2:9") for number in range(FLOWS_MAX)]
 
 
 class _InlineResources(grpc_call.GrpcSharedResources):
-    async def offload(self, work: Callable[..., T], *arguments: Any) -> T:
+    async def offload[T](self, work: Callable[..., T], *arguments: Any) -> T:
         await asyncio.sleep(0)
         return work(*arguments)
 
@@ -149,7 +146,7 @@ class ServingSite(Site):
 
         return host.loop.create_task(dispatch())
 
-    def call_handler(self, handler: Callable[[grpc_call.GrpcContext], Awaitable[T]]) -> Future[T]:
+    def call_handler[T](self, handler: Callable[[grpc_call.GrpcContext], Awaitable[T]]) -> Future[T]:
         """Runs a handler that only REST offers on any running node. There is no result if that node fails."""
         result: Future[T] = Future()
         result.set_running_or_notify_cancel()

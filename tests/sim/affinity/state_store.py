@@ -1,7 +1,5 @@
 """The saved state of an affinity agent, which outlives its simulated process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from rocinante.client.affinity.stored import StoredAssignment

@@ -1,7 +1,5 @@
 """Selects the scenario of a seed, and limits the shares of lookups that the oracle cannot check exactly."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.sim.affinity.oracle import AMBIGUOUS_LOOKUPS, BOUND_LOOKUPS, UNCHECKED_LOOKUPS

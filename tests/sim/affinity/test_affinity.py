@@ -1,7 +1,5 @@
 """Runs a few affinity scenarios. `make simulate` runs more."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the cluster time of a site that has lost its quorum, because it determines the deadlines of new flows."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.client.affinity_helpers import A

@@ -1,7 +1,5 @@
 """Tests a race that random scenarios rarely produce: a lookup at the moment at which the flow's record expires."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.integration.client.affinity_helpers import A, B, C

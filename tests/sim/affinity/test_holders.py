@@ -1,7 +1,5 @@
 """Tests that an affinity without a mirror learns of the release of every flow that it uses, and of no others."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any

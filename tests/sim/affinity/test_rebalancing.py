@@ -1,8 +1,6 @@
 """Runs scenarios with mirrors that rebalance and clients that refresh their members. The oracles check that no client
 loses its backend, and that drains are confirmed in time."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests losses of data that the position of a balancer's stream does not reveal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import nullcontext
 from unittest import mock

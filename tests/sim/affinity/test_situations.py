@@ -1,7 +1,5 @@
 """Tests real affinities and nodes in scripted situations. Time is virtual, so fixed waits are exact."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from unittest import mock

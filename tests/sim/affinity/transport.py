@@ -1,7 +1,5 @@
 """Replaces the client's gRPC connections. A site has three addresses, even if they all lead to one node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Collection, Sequence

@@ -1,7 +1,5 @@
 """`python -m tests.sim.cluster`: runs cluster simulations. The options are those of `tests/sim/runner.py`."""
 
-from __future__ import annotations
-
 import sys
 
 from tests.sim.cluster.simulation import run

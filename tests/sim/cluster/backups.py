@@ -3,8 +3,6 @@
 A backup may fail. One that succeeds has every entry that any node had applied before the request, and therefore every
 acknowledged write. Its state equals that of the nodes at its index."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Final
 

@@ -1,8 +1,6 @@
 """Checks writes with `until="applied:dc2"`: when the wait completes, the remote datacenter must have the written
 flows."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Final
 

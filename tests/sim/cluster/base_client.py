@@ -4,8 +4,6 @@ If the outcome of a write is unknown, a client with a session retries it with th
 one does not retry. A call whose attempts were all rejected (`Unavailable`, a full buffer) is treated as never
 executed."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from concurrent.futures import Future

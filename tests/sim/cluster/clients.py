@@ -1,7 +1,5 @@
 """Key-value clients that record their calls for the linearizability check, and watchers of all keys."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Hashable

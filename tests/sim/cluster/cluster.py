@@ -1,7 +1,5 @@
 """The simulated cluster of one datacenter, with its hosts, clients, fault schedule and final checks."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from rocinante.config import NodeConfig

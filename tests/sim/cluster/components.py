@@ -1,7 +1,5 @@
 """The components of a simulated node: the product's own classes, with every thread replaced by events of its host."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -2,8 +2,6 @@
 
 After all faults are healed, each datacenter must have the flows of all others, and all must return the same results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final

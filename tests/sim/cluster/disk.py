@@ -5,8 +5,6 @@ A crash preserves everything that was synced, a prefix of the unacknowledged wri
 and any part of the next write. The injectable faults are failed writes and syncs (EIO, ENOSPC), failed reads at
 startup, a full disk, a slow disk, and a flipped bit in a WAL write or a snapshot."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
@@ -358,7 +356,7 @@ class SimWalWriter(WalWriter):
             if completed < queued:
                 self.host.storage.files.lose_power_on_sync = True
                 self._execute_next_write()
-        except (OSError, StorageError, PowerLoss):
+        except OSError, StorageError, PowerLoss:
             return  # the WAL had already failed, or the power is now off
 
     def _execute_next_write(self) -> None:

@@ -4,8 +4,6 @@ The disks were not mounted, so the data returns when the fault ends. In the mean
 member list, which omits members or adds nodes that have never run. The list always has a node with data, because
 otherwise it would describe a separate cluster."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.sim.cluster.disk import SimStorage

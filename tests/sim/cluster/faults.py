@@ -3,8 +3,6 @@
 The seed selects the kinds of faults in a run. Faults that Raft cannot survive by design, such as data loss on a
 majority, are never injected."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final

@@ -5,8 +5,6 @@ be selected. The other hosts are either partitioned or left as they are. The maj
 reads and writes within a time limit. Then everything is healed: all members must converge, each must read and write
 every key, and every watcher must receive every revision."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from rocinante.raft.membership import decode_config

@@ -4,12 +4,10 @@ be skewed.
 Each response is checked against `flow_model.py` at the node's applied index. That index must not be older than one that
 any client had observed before the call started."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from rocinante.flows import FlowRecord, FlowTuple, encode_batch
 from rocinante.flows.field_mask import FieldMask
@@ -28,7 +26,6 @@ from tests.sim.scheduler import EPOCH_NS, Scheduler, SimulationFailure
 if TYPE_CHECKING:
     from tests.sim.cluster.host import Host
 
-T = TypeVar("T")
 ORIGINS: Final = ("dc1", "dc2")
 FLOWS: Final = tuple(FlowTuple.from_text("tcp", f"192.0.2.{number}:1000", "198.51.100.1:443") for number in range(1, 6))
 LIFETIMES_MS: Final = (0, 0, 500, 3_000, 300_000)
@@ -69,7 +66,7 @@ class TableClient(BaseClient):
 
         self.write(kind, build_body, on_result)
 
-    def start_lookup(self, lookup: Callable[[StateMachine, int], T], on_done: Callable[[int, int, T], None]) -> None:
+    def start_lookup[T](self, lookup: Callable[[StateMachine, int], T], on_done: Callable[[int, int, T], None]) -> None:
         """Starts a lookup at the time of the node's clock. `on_done` receives the node's applied index, that time in
         milliseconds, and the result."""
         min_index = self.history.index

@@ -4,8 +4,6 @@ A lookup on a node must return the model's value at that node's applied index. T
 older than an index observed earlier. Together these make each flow linearizable, with the log order as the witness, so
 no search is needed."""
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator

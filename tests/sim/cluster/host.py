@@ -1,7 +1,5 @@
 """A simulated host with a disk, a clock, and a real `Node` built from the components in `components.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Raft invariants for membership changes, log matching and durability. The checks do not reuse the logic of the Raft
 core."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass

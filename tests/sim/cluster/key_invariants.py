@@ -5,8 +5,6 @@ A *version* is either a value, which is written only once, or a deletion. Its *a
 writer overwrote and, transitively, their ancestors. A cluster that has had a version never reverts to one of its
 ancestors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, NoReturn
 

@@ -1,8 +1,6 @@
 """Simulated clients that grant, renew and revoke leases and attach keys to them. `lease_model.py` checks the resulting
 log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 

@@ -6,8 +6,6 @@ It also checks two invariants in true time, regardless of the hosts' clocks:
 - A lease does not outlive its TTL, except for time without a leader and one second per leader change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final

@@ -4,8 +4,6 @@ A link position represents exactly what the source had at that index of its log,
 must equal the source's flows at that index, except for expired flows. Every write arrives once and in the source's
 order. No live flow is lost during a full sync."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator
 from itertools import pairwise

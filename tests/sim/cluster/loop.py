@@ -4,8 +4,6 @@ asyncio tasks.
 When the process exits, its tasks stay suspended, and not even their cleanup code runs. `close_pending_tasks` closes
 them after the simulation has finished."""
 
-from __future__ import annotations
-
 import asyncio
 import asyncio.events
 from collections.abc import Callable, Coroutine

@@ -5,8 +5,6 @@ operator makes one change at a time and makes none while a node is without data.
 removes and replaces a lost host, leaves a joint configuration that must be left explicitly, and powers off removed
 hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial

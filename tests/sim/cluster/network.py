@@ -4,8 +4,6 @@ A link can be partitioned in one direction (messages are lost), clogged (message
 lossy, and it can duplicate or reorder messages. Frames other than Raft messages are never duplicated, because their
 protocol relies on that guarantee of TCP."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple

@@ -5,8 +5,6 @@ at the same index on all nodes and in the log of every later leader. It is durab
 joint configuration) by the time it is reported as committed. Further checks are in `invariants.py` (membership, log
 matching, durability) and `state_invariants.py` (state machines, sessions, keys and flows)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Generates the parameters of a run from its seed: cluster size, limits (including tiny ones), options and delays."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Simulated clients of replicated keys. Each value is written only once, so its replication can be traced."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 

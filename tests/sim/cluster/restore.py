@@ -1,7 +1,5 @@
 """Starts a simulated datacenter from a backup, preparing its hosts as `rocinante snapshot restore` does."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final

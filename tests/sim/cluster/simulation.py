@@ -3,8 +3,6 @@ checked.
 
 On failure, `run(seed)` raises `SimulationFailure` with the seed, the parameters and the end of the trace."""
 
-from __future__ import annotations
-
 import logging
 import warnings
 from collections.abc import Iterator, Mapping

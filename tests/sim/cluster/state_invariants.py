@@ -4,8 +4,6 @@ is executed once.
 This module also keeps the history against which clients are checked: the key changes of each revision, and the value of
 each flow at each index (`flow_model.py`)."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from rocinante.errors import ResourceExhausted

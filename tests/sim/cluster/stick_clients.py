@@ -3,8 +3,6 @@
 Each response is checked against `stick_model.py` at the node's applied index. That index must not be older than one
 that any client had observed before the call started."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """A reference model of the stick tables at each log index, independent of the product's tables."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 from typing import Final, NamedTuple

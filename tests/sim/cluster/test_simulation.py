@@ -3,8 +3,6 @@ checks determinism.
 
 `make simulate` runs hundreds of seeds."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

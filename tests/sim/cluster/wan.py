@@ -3,8 +3,6 @@
 A stream is ordered and reliable, so packet loss only causes delay. It breaks when the process at either end exits or
 after a long partition. Requests are served by the real `server/api/grpc/datacenter_link.py`, without the gRPC layer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable

@@ -2,8 +2,6 @@
 
 One host of a cluster has a bad hardware clock, which may be wrong whenever it restarts, alone or with all others."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from rocinante.server.node import constants

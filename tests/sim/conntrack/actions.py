@@ -1,7 +1,5 @@
 """Operator actions and faults that the gateway simulation injects at random, one at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 from random import Random

@@ -1,7 +1,5 @@
 """A pair of simulated gateways with copies in the standby's kernel, and flows whose packets a test sends itself."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import count
 

@@ -1,7 +1,5 @@
 """A simulated connection from an agent to its datacenter's cluster, with delayed writes, lookups and watch events."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future

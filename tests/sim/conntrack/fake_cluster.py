@@ -3,8 +3,6 @@
 Raft is not modeled; tests/sim/cluster covers it. The model has only what agents observe: latency, outages, watch
 restarts, expiry by the cluster's clock, and delayed flows from other datacenters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Protocol
 

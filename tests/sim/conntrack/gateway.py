@@ -1,7 +1,5 @@
 """A simulated gateway host: its kernel, its addresses, and an agent process that runs the real agent code."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from errno import errorcode

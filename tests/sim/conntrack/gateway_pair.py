@@ -1,7 +1,5 @@
 """Sets up two simulated gateways for scripted scenarios."""
 
-from __future__ import annotations
-
 from rocinante.agents.conntrack.metrics import ConntrackMetrics
 from rocinante.agents.conntrack.roles import InstallMode
 from tests.sim.scheduler import Scheduler

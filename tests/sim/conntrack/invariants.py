@@ -1,8 +1,6 @@
 """Invariants of the gateway simulation, checked for each packet and each written record, and after the faults have
 ended."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 from math import inf
@@ -208,7 +206,7 @@ class InvariantChecker:
             new_count > old_count for new_count, old_count in zip(new, self._max_counters.get(key, old), strict=True)
         ):
             self._counters_increased_at[key] = self._scheduler.now
-        self._max_counters[key] = tuple(map(max, new, self._max_counters.get(key, old)))
+        self._max_counters[key] = tuple(map(max, new, self._max_counters.get(key, old), strict=False))
         decreases = [
             (old_count, new_count) for old_count, new_count in zip(old, new, strict=True) if new_count < old_count
         ]

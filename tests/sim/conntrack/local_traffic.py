@@ -5,8 +5,6 @@ An agent must not touch the first two kinds, because no other gateway could take
 gateway forwards each of their packets to the same address as the same kernel without an agent. The third kind fails
 over like any other connection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count

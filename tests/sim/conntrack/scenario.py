@@ -1,8 +1,6 @@
 """Generates and runs one gateway scenario from a seed. On failure, `run` raises `SimulationFailure` with the end of the
 trace."""
 
-from __future__ import annotations
-
 import random
 import re
 from typing import Final

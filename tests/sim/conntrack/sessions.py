@@ -1,7 +1,5 @@
 """Simulated user connections, which retransmit each packet indefinitely until it is acknowledged."""
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from typing import TYPE_CHECKING, Final

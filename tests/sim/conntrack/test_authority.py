@@ -1,8 +1,6 @@
 """Tests who can end a flow at other gateways. Three real agents run on simulated kernels, and each test chooses the
 gateway through which a packet passes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests a gateway with many closed connections, a large table, or a flood of new flows."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a gateway reports a full conntrack table, and recovers when the limit is raised."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of a gateway's counters."""
 
-from __future__ import annotations
-
 from rocinante.agents.conntrack.constants import SCAN_INTERVAL_S
 
 from .gateway_pair import get_metrics, start_gateway_pair

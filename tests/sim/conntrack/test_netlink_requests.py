@@ -1,7 +1,5 @@
 """Tests the agent's netlink requests against simulated kernels whose settings differ from this host's."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Runs the gateway simulation with a fixed set of seeds."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.conntrack.scenario import run

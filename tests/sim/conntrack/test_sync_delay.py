@@ -1,7 +1,5 @@
 """Tests which flows a gateway with `--sync-delay` shares, and when."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.conntrack.constants import SCAN_INTERVAL_S, SYNC_DELAY_SUSPENSION_S

@@ -1,7 +1,5 @@
 """Tests failovers of the virtual addresses that race with other events."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import product

@@ -1,7 +1,5 @@
 """Creates the connections between users and the server, and routes their packets through the gateways."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.sim.scheduler import Scheduler

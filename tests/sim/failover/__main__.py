@@ -1,7 +1,5 @@
 """`python -m tests.sim.failover`: runs failover scenarios. The options are those of `tests/sim/runner.py`."""
 
-from __future__ import annotations
-
 import sys
 
 from tests.sim.failover.scenario import run

@@ -5,8 +5,6 @@ Writes are partially ordered. A write supersedes those that its site had when it
 supersedes those made at least `CONCURRENT_S` earlier, if its site had the opportunity to learn the other clocks. Of two
 unordered writes, either may win. A site must never return a state that is superseded by a write that it has."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Clients that attach replicated keys to leases, and keep some of these alive, as the holder of a lock does."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

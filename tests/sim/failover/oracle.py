@@ -1,7 +1,5 @@
 """Compares the contents of the sites with the ground truth, using only lookups and the reported health of the links."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from functools import lru_cache
 from itertools import product

@@ -1,8 +1,6 @@
 """The parameters of a failover scenario. They depend only on the seed, so a seed describes the same scenario in every
 product version."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from random import Random

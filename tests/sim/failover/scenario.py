@@ -1,7 +1,5 @@
 """One failover scenario: normal traffic, the loss of a site, its return, and the convergence of all sites."""
 
-from __future__ import annotations
-
 import logging
 import re
 from random import Random

@@ -1,7 +1,5 @@
 """A datacenter of real nodes, accessed only through the operations that are available to clients and operators."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
@@ -10,7 +8,7 @@ from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from rocinante.config import (
     ClusterConfig,
@@ -44,7 +42,6 @@ from tests.sim.cluster.wan import Wan
 from tests.sim.failover.plan import FLOWS_MAX, KEY_BYTES_MAX, Disk, Plan
 from tests.sim.scheduler import Scheduler, SimulationFailure
 
-T = TypeVar("T")
 KEY_PREFIX: Final = "shared/"
 STICK_TABLE: Final = StickTable("sessions", KeyType.INT, 4, 0, (Column(TYPES[4]),))
 TIMERS: Final = TimerOptions(tick_ms=250, heartbeat_ms=250, election_ms=1_000)
@@ -275,7 +272,7 @@ class Site:
 
         self._host.submit_request(f"until applied:{other}", wait)
 
-    def _run_request(self, operation: Callable[[Any], Awaitable[T]]) -> T:
+    def _run_request[T](self, operation: Callable[[Any], Awaitable[T]]) -> T:
         scheduler, host = self._scheduler, self._host
 
         async def request() -> T:

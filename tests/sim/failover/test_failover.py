@@ -1,7 +1,5 @@
 """Runs a few failover scenarios, and checks that the oracle detects violations. `make simulate` runs more seeds."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,8 +1,6 @@
 """Failover scenarios in which a site is lost during a full sync. Random scenarios rarely do that, because their syncs
 are short."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import patch
 

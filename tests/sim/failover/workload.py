@@ -1,8 +1,6 @@
 """The failover workload: load balancers that open, move, renew and close connections, and clients that write replicated
 keys and stick entries."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random

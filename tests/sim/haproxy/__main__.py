@@ -1,7 +1,5 @@
 """Runs the load balancer simulation: `python -m tests.sim.haproxy`. See `tests/sim/runner.py` for the options."""
 
-from __future__ import annotations
-
 import sys
 
 from tests.sim.runner import main

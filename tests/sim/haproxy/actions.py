@@ -1,8 +1,6 @@
 """Operator actions and faults of the load balancer simulation. Each action returns its trace message and schedules its
 own recovery."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Runs the real HAProxy agent on an event loop that uses the simulation's virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from asyncio.events import _set_running_loop

@@ -1,7 +1,5 @@
 """A simulated load balancer host, which starts, kills and reloads HAProxy processes whose peers are agents."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Simulated clients that send requests through random load balancers, and the backend servers that handle them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 from typing import Final

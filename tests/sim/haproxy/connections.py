@@ -1,8 +1,6 @@
 """Simulated TCP connections. Data arrives in order after a delay, may be split into chunks, and is held back during a
 partition."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Protocol
 

@@ -4,8 +4,6 @@ links to other datacenters.
 If two datacenters write the same entry, the greater stamp wins in both. Clears are stamped in the future, as in
 `rocinante/state/stick_tables/rows.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field

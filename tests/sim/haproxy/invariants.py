@@ -4,8 +4,6 @@ At all times, an agent sends only messages that HAProxy can parse (checked in `b
 acknowledges is in the cluster. When the system is quiescent, all load balancers and clusters have the same entries,
 clients have kept their servers, and cleared entries have not come back."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 from typing import Final

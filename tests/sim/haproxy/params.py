@@ -1,8 +1,6 @@
 """Generates the parameters of a load balancer scenario from its seed: sites, load balancers, tables, servers and
 clients."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import Final

@@ -1,7 +1,5 @@
 """Scheduler state of the simulated processes, each of which has its own clock and can be paused or terminated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol

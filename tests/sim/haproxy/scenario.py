@@ -4,8 +4,6 @@ A run consists of rounds. In each round, clients send requests while operator ac
 end, and the invariants are checked once the system is quiescent. A violation raises `SimulationFailure` with the end of
 the trace."""
 
-from __future__ import annotations
-
 import re
 from random import Random
 from typing import Final

@@ -1,7 +1,5 @@
 """Scripts that act as the only peer of a real or simulated HAProxy, and record its messages and table entries."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 

@@ -1,7 +1,5 @@
 """Runs peer scripts against the HAProxy model in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

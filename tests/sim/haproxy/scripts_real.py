@@ -1,7 +1,5 @@
 """Runs peer scripts against the HAProxy that is installed on this host."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the HAProxy model sends the same messages and stores the same entries as the installed HAProxy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path

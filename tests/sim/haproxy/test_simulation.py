@@ -1,7 +1,5 @@
 """Runs the load balancer simulation with fixed seeds and with scripted scenarios."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -10,8 +10,6 @@ Check each key separately: linearizability is a local property (Herlihy and Wing
 with the number of concurrent operations. Sources: Wing and Gong 1993; Lowe 2017, "Testing for linearizability", section
 4."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass

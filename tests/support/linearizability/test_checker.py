@@ -1,7 +1,5 @@
 """Tests the linearizability checker against histories with known verdicts and against a brute-force search."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Sequence
 from itertools import permutations

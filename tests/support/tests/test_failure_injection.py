@@ -1,8 +1,6 @@
 """Tests that the failure injection harness discovers mutating Ansible tasks, fails the selected one, and parses
 recovery commands."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the latency simulation of the TCP forwarder. Partitions and stalls are covered by the datacenter tests."""
 
-from __future__ import annotations
-
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests the test harness: leak detection, missing tools, port allocation and the reporting of dead nodes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

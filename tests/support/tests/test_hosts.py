@@ -1,7 +1,5 @@
 """Tests the downtime and failure reports of the scenarios that run on real hosts."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests how the test suite finds external programs, and how it reports the missing ones."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

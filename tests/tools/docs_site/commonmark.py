@@ -3,8 +3,6 @@
 Python-Markdown has its own rules for nested lists, code in lists and tables. This extension replaces its parser with
 markdown-it, which implements CommonMark. MkDocs then resolves and validates the links of the resulting tree."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable

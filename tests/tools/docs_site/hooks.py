@@ -1,7 +1,5 @@
 """The MkDocs hooks that mkdocs.yml loads."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from functools import partial

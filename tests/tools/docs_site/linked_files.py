@@ -3,8 +3,6 @@
 Files outside docs/ appear below `repository/`. A source file becomes a page that shows its text, and a directory
 becomes a page that lists its files."""
 
-from __future__ import annotations
-
 import posixpath
 import subprocess
 from collections.abc import Iterator

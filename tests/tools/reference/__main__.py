@@ -1,7 +1,5 @@
 """Generates docs/reference, and copies the examples into the manual: `python -m tests.tools.reference [--check]`."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from importlib import import_module

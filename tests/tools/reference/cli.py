@@ -1,7 +1,5 @@
 """Generates the command line reference from the texts of `--help` and the man pages."""
 
-from __future__ import annotations
-
 import inspect
 import runpy
 from collections.abc import Iterable, Iterator

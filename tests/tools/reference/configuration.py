@@ -1,8 +1,6 @@
 """Generates the configuration reference. The example file provides the order and the descriptions, and the dataclasses
 provide the defaults, and the description of a setting that has no comment."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import re

@@ -3,8 +3,6 @@
 A code block names its file after the language, as in "```yaml source=docs/examples/cluster/access.yaml". GitHub, the
 built site and the web UI do not show that part of the line. The path is relative to the repository's root."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Generates the gRPC reference from the descriptors and comments that protoc extracts from proto/."""
 
-from __future__ import annotations
-
 import re
 import tempfile
 import textwrap

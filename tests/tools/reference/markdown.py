@@ -1,7 +1,5 @@
 """Builds the Markdown blocks of the reference pages."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence

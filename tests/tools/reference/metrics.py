@@ -1,7 +1,5 @@
 """Generates the metrics reference from the node's catalog, and from the metrics that the agents export."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import fields
 from typing import Final

@@ -1,7 +1,5 @@
 """Generates the Python reference: the exports of the public modules, and every type that their signatures mention."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

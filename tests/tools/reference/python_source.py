@@ -1,8 +1,6 @@
 """Reads definitions from the package's source with griffe, which preserves annotations and attribute docstrings as they
 are written. Modules are parsed on demand, because parsing the whole package takes several times as long."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Generates the REST reference from the OpenAPI document and the permissions of the routes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any, Final

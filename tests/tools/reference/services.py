@@ -1,7 +1,5 @@
 """Generates the reference of `services.yaml`. The descriptions are those of `rocinante proxy check --help`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

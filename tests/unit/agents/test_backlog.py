@@ -1,7 +1,5 @@
 """Tests how an agent measures the input that it has not processed."""
 
-from __future__ import annotations
-
 from rocinante.agents.backlog import Backlog, EventBacklog, WatchBacklog
 from rocinante.client import EventKind, FlowChange
 

@@ -1,7 +1,5 @@
 """Tests when changed files are loaded. The files and their events are real, and the time is an argument."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests the rules by which scans of the socket table become reported counts."""
 
-from __future__ import annotations
-
 from rocinante.backends import constants
 from rocinante.backends.connection_counter import ConnectionCounter, compute_scan_pause
 from rocinante.flows import Backend

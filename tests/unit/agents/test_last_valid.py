@@ -1,7 +1,5 @@
 """Tests that every agent with a file of services or limits can start after a typo in it."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests when an agent's new client uses the members that an earlier one has discovered."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

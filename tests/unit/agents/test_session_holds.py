@@ -1,7 +1,5 @@
 """Tests the rules by which connections keep sessions alive."""
 
-from __future__ import annotations
-
 import json
 import math
 

@@ -1,7 +1,5 @@
 """Tests how several agents of one systemd unit share its state directory."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.state_directory import claim_state_directory

@@ -1,7 +1,5 @@
 """Tests what each kind of balancer adds to the shared rules: what it confirms, counts, and leaves behind."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Tests what a node concludes about the loss of each balancer and datacenter."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.backends import failover

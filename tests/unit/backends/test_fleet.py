@@ -1,7 +1,5 @@
 """Tests what a node concludes when balancers come and go, and when a drain meets a failure or a deadline."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

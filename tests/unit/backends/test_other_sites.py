@@ -1,7 +1,5 @@
 """Tests when a director leaves its clients to another datacenter."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

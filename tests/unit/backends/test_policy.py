@@ -1,7 +1,5 @@
 """Tests the rules that all kinds of balancers share. `tests/sim/affinity/balancers` runs them in each kind."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests which return addresses a node reports as shared or retired."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.backends import constants

@@ -1,7 +1,5 @@
 """Tests which reports a leader deletes, and counts its work on a fleet that falls silent."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,8 +1,6 @@
 """Tests which node the backup commands read from. The fake nodes would send a snapshot in any state, as those of
 release 0.10 do."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any

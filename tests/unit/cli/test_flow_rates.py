@@ -1,7 +1,5 @@
 """Tests how `flow top` computes packet and byte rates from successive flow counters."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.cli.flow.top import FlowRateTracker

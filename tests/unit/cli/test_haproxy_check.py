@@ -1,7 +1,5 @@
 """Tests `rocinante proxy check --haproxy`, and the services that `proxy config haproxy` refuses."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

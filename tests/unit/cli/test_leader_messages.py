@@ -1,7 +1,5 @@
 """Tests what the CLI says when the queried node knows no leader."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """Tests how often a wait repeats its causes."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 from rocinante.cli import backend_wait

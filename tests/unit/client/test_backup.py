@@ -1,7 +1,5 @@
 """Tests that the client verifies a backup against its announced size and digest, using a faulty fake server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Tests of endpoint parsing and of how the client selects a node for a request."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,8 +1,6 @@
 """Model-based test of the flow writer's buffer: the latest record of each flow is sent, with at most one in flight per
 flow."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st

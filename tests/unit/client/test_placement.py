@@ -1,7 +1,5 @@
 """Tests the rules by which a mirror's stream chooses its follower, in virtual time."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Table-driven tests of the retry loop: given the result of each attempt, what does the caller get?"""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 from typing import Any

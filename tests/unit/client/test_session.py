@@ -1,7 +1,5 @@
 """Tests of request IDs: sequence numbers, and the ack that lets the cluster discard cached results."""
 
-from __future__ import annotations
-
 import threading
 import time
 

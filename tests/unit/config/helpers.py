@@ -1,7 +1,5 @@
 """Helpers that build cluster configurations for tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from rocinante.config import ClusterConfig, NodeConfig

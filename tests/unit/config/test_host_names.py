@@ -1,7 +1,5 @@
 """Tests for host names as node addresses: normalization, identifying the local node, and listen addresses."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests for loading valid configuration files and for the errors reported for invalid ones."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from pathlib import Path

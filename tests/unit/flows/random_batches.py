@@ -1,7 +1,5 @@
 """Generates batches of random records from a seed."""
 
-from __future__ import annotations
-
 import struct
 
 import numpy as np

@@ -3,8 +3,6 @@
 It encodes one flow at a time with the standard library and imports nothing from Rocinante. If both encoders produce the
 same bytes, they either follow the specification or misread it in the same way."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Converts flow records to the input of the reference encoder."""
 
-from __future__ import annotations
-
 from rocinante.flows import FlowRecord
 from tests.unit.flows import reference_encoder
 

@@ -1,7 +1,5 @@
 """Valid encoded batches, and a helper that corrupts them."""
 
-from __future__ import annotations
-
 from rocinante.flows import Backend, FlowRecord, FlowTuple, TcpState, encode_batch
 
 V4 = FlowTuple.from_text("tcp", "10.0.0.2:1234", "10.0.0.1:80")

@@ -1,8 +1,6 @@
 """Hypothesis strategies for flows and filters. They favor a few addresses and ports, to cause collisions, and the
 boundary values of each field."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that a backend with a string address works as a socket address, and is the same as its packed form."""
 
-from __future__ import annotations
-
 import json
 import pickle
 

@@ -1,7 +1,5 @@
 """Tests of packed batches: byte-for-byte agreement with the reference encoder, and rejection of malformed input."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tests that `FlowColumns`, `FlowRecord` objects and the reference encoder all produce the same bytes."""
 
-from __future__ import annotations
-
 import array
 from collections.abc import Sequence
 from datetime import datetime, timedelta, timezone

@@ -1,7 +1,5 @@
 """Tests of flow extensions, which store additional connection attributes in the application data of a record."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as some

@@ -1,7 +1,5 @@
 """Tests of flow filters: matching, and the round trip and validation of their binary encoding in commands."""
 
-from __future__ import annotations
-
 import ipaddress
 from typing import Any
 

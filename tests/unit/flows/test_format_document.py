@@ -1,7 +1,5 @@
 """Tests that docs/internals/flow-format.md matches the code: its test vectors, tables and limits."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Tests that IPv4-mapped addresses (::ffff:192.0.2.1), which dual-stack sockets report, are treated as IPv4 in every
 input form."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from rocinante.flows import (

@@ -2,8 +2,6 @@
 
 An endpoint that is ambiguous or lacks a port must be rejected with an error that shows the correct syntax."""
 
-from __future__ import annotations
-
 import ipaddress
 import struct
 

@@ -1,7 +1,5 @@
 """Tests that filtering a batch selects the same records as matching each record individually."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Tests the mapping of session keys to flows."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Any
 

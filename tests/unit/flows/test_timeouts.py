@@ -2,8 +2,6 @@
 
 The timeout depends on the zone, the protocol and the state. Batch processing must agree with per-record processing."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

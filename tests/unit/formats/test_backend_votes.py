@@ -1,7 +1,5 @@
 """Tests the rule by which observers agree that a backend is down, and the encoding of their reports."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.backends.records import (

@@ -1,7 +1,5 @@
 """Tests the conversion between protobuf flow objects and the binary format, against that of `FlowRecord` objects."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

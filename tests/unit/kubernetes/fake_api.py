@@ -1,8 +1,6 @@
 """A fake of the part of the Kubernetes API that a pod uses: one StatefulSet and one ConfigMap, with TLS and token
 authentication."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import threading

@@ -1,8 +1,6 @@
 """Tests of the pod supervisor's decisions about its data, with fakes for the other nodes and Kubernetes: when an empty
 node may bootstrap a cluster, and whether the data of a failed disk is reused."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Iterator

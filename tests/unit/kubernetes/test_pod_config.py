@@ -1,8 +1,6 @@
 """Tests of the configuration generated for a pod that the cluster's YAML does not list: it adds one node and changes
 nothing else."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

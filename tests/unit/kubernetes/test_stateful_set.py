@@ -1,7 +1,5 @@
 """Tests of a pod's requests to the Kubernetes API and of its handling of API errors."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs every network test with both HTTP/2 libraries."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.net import http2

@@ -1,7 +1,5 @@
 """An echo server and asyncio helpers for transport tests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

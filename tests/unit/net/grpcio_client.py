@@ -1,8 +1,6 @@
 """An adapter that gives the grpcio client the interface of `rocinante.net.client`, so that tests can run against
 both."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Any, Final

@@ -2,8 +2,6 @@
 
 The service is specified in doc/interop-test-descriptions.md in the gRPC repository."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from types import SimpleNamespace

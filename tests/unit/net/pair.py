@@ -1,7 +1,5 @@
 """A client connection and a server connection that exchange bytes in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Connects a real server protocol with a write stream, in memory, to an h2 client that enforces flow control."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from typing import Any

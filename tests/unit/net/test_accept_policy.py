@@ -1,7 +1,5 @@
 """Tests for which clients a server accepts while it is not ready or is about to stop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

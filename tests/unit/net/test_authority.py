@@ -1,7 +1,5 @@
 """Tests for `:authority` values that etcd clients send but the HTTP/2 library rejects."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Tests for all four gRPC call types and their failure modes, between two connections that perform no I/O."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections.abc import Callable

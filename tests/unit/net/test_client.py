@@ -1,7 +1,5 @@
 """Tests for the built-in gRPC client on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests for the fast path, which responds as soon as a request arrives, and for the fallback to the regular path."""
 
-from __future__ import annotations
-
 from rocinante.net.client_connection import ClientConnection
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.connection import CallEnded, CallStarted, ClientHalfClosed, MessageReceived

@@ -1,7 +1,5 @@
 """Tests for dialing a host name: each dial resolves the name and tries all of its addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

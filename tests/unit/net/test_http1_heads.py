@@ -1,7 +1,5 @@
 """Tests that the REST listener and the small HTTP servers accept and reject the same request heads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests what an HTTP/1 connection does with further input while a response is pending."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

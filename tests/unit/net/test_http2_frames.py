@@ -1,7 +1,5 @@
 """Tests the parsers that read HTTP/2 frames outside the library."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `send_request`."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Iterator
 from functools import partial

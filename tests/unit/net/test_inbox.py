@@ -1,7 +1,5 @@
 """Tests for delivering the messages of a call to a callback as they arrive."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

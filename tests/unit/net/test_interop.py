@@ -3,8 +3,6 @@
 Each case runs with the built-in server and the grpcio client, with the grpcio server and the built-in client, and with
 the built-in implementation on both sides."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

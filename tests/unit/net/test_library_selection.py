@@ -1,7 +1,5 @@
 """Tests the selection of the HTTP/2 library."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -2,8 +2,6 @@
 
 A connection may raise only `Broken`, and must report the events of each call in order."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests for reassembling gRPC messages from arbitrarily split bytes."""
 
-from __future__ import annotations
-
 import gzip
 import zlib
 from itertools import pairwise

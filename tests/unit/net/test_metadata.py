@@ -1,7 +1,5 @@
 """Tests for encoding metadata, timeouts and status messages as HTTP/2 headers."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

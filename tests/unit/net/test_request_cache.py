@@ -1,7 +1,5 @@
 """Tests that the cache of request headers never mixes up the values that differ between calls."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.net import constants

@@ -1,7 +1,5 @@
 """Tests for the order in which callbacks run within one event loop iteration."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

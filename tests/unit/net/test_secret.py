@@ -1,7 +1,5 @@
 """Tests the formats of the secret and of tokens that carry a CA, and the certificates that a node issues."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Tests for the built-in gRPC server on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

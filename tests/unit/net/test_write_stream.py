@@ -1,7 +1,5 @@
 """Tests the flow control of a write stream, with a client that enforces the windows of HTTP/2."""
 
-from __future__ import annotations
-
 from rocinante import limits
 from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX
 from tests.unit.net.echo_server import run_async

@@ -1,7 +1,5 @@
 """Tests that the sender of an urgent message yields the CPU to the threads it woke, unless yielding is slow."""
 
-from __future__ import annotations
-
 import os
 import time
 

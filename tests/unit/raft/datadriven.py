@@ -3,8 +3,6 @@
 Running a file regenerates its text with the current results. The tests compare that text with the file, or overwrite
 the file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -15,8 +15,6 @@ The harness checks these invariants wherever it can observe them: state is persi
 each term has at most one leader, and committed or applied entries are identical on all nodes and never change
 (`SafetyOracle`)."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ A script is a sequence of blocks. Each block has `#` comments, one or more comma
 line. `ScriptRunner.run` executes a command and returns its output. The output traces events in order: Readys (`1:
 ...`), delivered messages (`1>2 ...`) and role changes. The `quiet` and `loud` commands disable and enable tracing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import fields
 from typing import Any

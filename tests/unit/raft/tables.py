@@ -9,8 +9,6 @@
 Configurations use the same syntax as in scripts: voters, outgoing voters after `&&`, learners, staged learners (`next`)
 and `autoleave`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final

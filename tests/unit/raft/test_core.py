@@ -1,7 +1,5 @@
 """Tests for the contract between `Raft` and its caller: startup, errors, limits and the persist-before-send rule."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 from typing import Any

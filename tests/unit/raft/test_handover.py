@@ -1,7 +1,5 @@
 """Tests that an impaired leader hands over, and that impairments never leave a cluster without a stable leader."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Tests for `RaftLog`: indexes, sizes, conflicts, compaction and validation of stored logs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

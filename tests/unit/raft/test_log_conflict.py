@@ -1,7 +1,5 @@
 """Tests that a follower halts and keeps its log if the leader contradicts a committed entry."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

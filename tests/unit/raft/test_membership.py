@@ -1,7 +1,5 @@
 """Tests for the invariants and the encoding of membership changes. Individual cases are in `tables/membership.txt`."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

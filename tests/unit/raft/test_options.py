@@ -1,7 +1,5 @@
 """Tests that `RaftOptions` rejects invalid values with an error that names the option."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from typing import Any
 
@@ -9,7 +7,7 @@ import pytest
 
 from rocinante.raft.options import LeaderRotationPolicy, RaftOptions
 
-INTEGER_OPTIONS = [field.name for field in fields(RaftOptions) if field.type == "int"]
+INTEGER_OPTIONS = [field.name for field in fields(RaftOptions) if field.type is int]
 
 
 def test_defaults_are_valid() -> None:

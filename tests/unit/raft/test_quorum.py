@@ -1,7 +1,5 @@
 """Exhaustive tests of small quorums against a brute-force definition. Individual cases are in `tables/`."""
 
-from __future__ import annotations
-
 from itertools import combinations, product
 
 from rocinante.raft.quorum import (

@@ -2,8 +2,6 @@
 
 Set `ROCINANTE_REWRITE=1` to regenerate them, and review the diff before committing."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,8 +1,6 @@
 """Tests of `WindowClock`, which starts windows at the same time in all processes regardless of their host clocks, and
 of the recently limited keys that processes publish for operators."""
 
-from __future__ import annotations
-
 import math
 import random
 

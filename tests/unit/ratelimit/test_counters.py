@@ -3,8 +3,6 @@ writes.
 
 Also tests that the displayed text of a limited key can be mapped back to its counter."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from typing import Any

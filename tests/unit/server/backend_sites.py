@@ -1,7 +1,5 @@
 """Datacenters for the handlers of backend states: state machines with a manual clock and manual links."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests owners, deadlines and changes of several backends, on state machines with a manual clock and manual links."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests which backends have metrics if there are too many."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus, ServiceStatus

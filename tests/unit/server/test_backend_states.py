@@ -1,7 +1,5 @@
 """Tests the handler that sets a backend's state, on state machines with a manual clock and manual links."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the parsing of a write stream's requests, the start of their round, and the encoding of the responses."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

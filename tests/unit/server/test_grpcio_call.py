@@ -1,7 +1,5 @@
 """Tests the order of writes and the memory limit of calls on the grpcio transport."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests of the broadcast that serves live watches: order, sharing, pacing and slow clients."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests watches that catch up together from a node's history."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

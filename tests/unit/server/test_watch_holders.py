@@ -1,7 +1,5 @@
 """Tests which deletions the broadcast sends to the watches that name a holder."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from itertools import groupby

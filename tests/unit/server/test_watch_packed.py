@@ -1,7 +1,5 @@
 """Compares what a mirror receives with `packed` against the plain encoding, and checks its size."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests that flow watches receive status records only if they name their zone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Helpers that encode and parse the responses of flow watches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Fixtures that shrink the limits of the key store."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.state import constants

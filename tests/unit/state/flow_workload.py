@@ -1,7 +1,5 @@
 """Random flow commands for differential tests, and what a state machine makes of them."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Test harness that applies commands to a state machine as a node would, with one log entry per command."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from itertools import count

@@ -1,7 +1,5 @@
 """Client sessions and their masks, for tests of the holders of flows."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from rocinante.tables.holders import compute_signatures

@@ -1,7 +1,5 @@
 """Applies random logs of key writes, and hashes everything that replicas must agree on."""
 
-from __future__ import annotations
-
 from collections import Counter
 from hashlib import blake2b
 from random import Random

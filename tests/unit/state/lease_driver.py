@@ -1,7 +1,5 @@
 """Test driver that applies lease commands to a state machine."""
 
-from __future__ import annotations
-
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, encode_cluster_version
 from rocinante.state.command import CommandKind

@@ -1,7 +1,5 @@
 """Helpers that create state machines at the latest cluster version and apply link commands to them."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Key writer without a thread, for tests that control when keys reach the disk."""
 
-from __future__ import annotations
-
 from rocinante.server.node.persistence.key_writer import KeyStoreWriter
 from rocinante.state.kv.disk import DiskBackend
 from rocinante.state.machine import StateMachine

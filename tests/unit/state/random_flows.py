@@ -1,7 +1,5 @@
 """Generates flow records in which every field is random."""
 
-from __future__ import annotations
-
 from rocinante.flows import FlowFlag, FlowRecord, FlowTuple, TcpState
 from rocinante.flows.field_mask import FIELD_NAMES
 

@@ -1,7 +1,5 @@
 """Generates random key writes and tracks the expected state after each one in a dictionary."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Final

@@ -3,8 +3,6 @@
 The links advance one step at a time and mirror `server/api/grpc/link_source.py` and
 `server/datacenter_links/subscriber.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from random import Random
 

@@ -1,7 +1,5 @@
 """Generates random KV requests that often match existing keys and are sometimes invalid."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Final

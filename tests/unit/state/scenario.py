@@ -1,8 +1,6 @@
 """Generates a long, seeded sequence of valid and invalid log entries of every kind that affect the same keys and
 flows."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Mapping
 from functools import cache

@@ -1,7 +1,5 @@
 """State machines that replicate stick tables to each other."""
 
-from __future__ import annotations
-
 from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.tables.datacenter_links import LinkPosition
 from tests.unit.state.harness import Driver

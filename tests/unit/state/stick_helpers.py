@@ -1,7 +1,5 @@
 """Sample stick tables and the commands that change them."""
 
-from __future__ import annotations
-
 from rocinante.state.cluster_versions import encode_cluster_version
 from rocinante.state.command import CommandKind
 from rocinante.state.machine import StateMachine

@@ -1,7 +1,5 @@
 """Tests for users and roles in the state machine: rejected changes and snapshots."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.errors import InvalidArgument, ResourceExhausted

@@ -1,7 +1,5 @@
 """Tests for flow change tracking, which lets a disconnected datacenter catch up incrementally."""
 
-from __future__ import annotations
-
 import random
 
 import numpy as np

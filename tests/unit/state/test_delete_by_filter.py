@@ -1,7 +1,5 @@
 """Tests that deletion by filter works in row ranges, is deterministic and removes exactly the matching flows."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,8 +1,6 @@
 """Tests that the same entries produce the same state, regardless of snapshots, restores, reads and watches in
 between."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

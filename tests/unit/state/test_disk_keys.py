@@ -1,8 +1,6 @@
 """Tests that the on-disk key store behaves like the in-memory one across writes, eviction, compaction and power
 loss."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Tests which deletions are reported as expiries, and what cluster version 6 does without expiry notes."""
 
-from __future__ import annotations
-
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,

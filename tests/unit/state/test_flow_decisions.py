@@ -1,7 +1,5 @@
 """Tests the timestamps of delayed commands. tests/integration/links/test_delayed_writes.py tests their effects."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

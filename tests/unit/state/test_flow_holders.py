@@ -1,7 +1,5 @@
 """Tests that DELETE events name every session that has sent an update for their flows."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from contextlib import suppress

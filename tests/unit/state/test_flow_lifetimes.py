@@ -1,7 +1,5 @@
 """Tests the deadline that a flow gets from an update that names no lifetime."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests for how flow memory is accounted, limited and released."""
 
-from __future__ import annotations
-
 import psutil
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for the causal order of flow writes, capacity accounting and replica digests."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests that filtered flow lists and counts agree with `FlowFilter.matches`."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

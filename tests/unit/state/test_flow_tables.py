@@ -1,7 +1,5 @@
 """Tests for the FLOW_* commands and flow reads of the state machine."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

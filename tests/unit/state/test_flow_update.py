@@ -1,7 +1,5 @@
 """Tests for conditional and partial flow writes in the state machine."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

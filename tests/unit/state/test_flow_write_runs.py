@@ -1,7 +1,5 @@
 """Tests that flow writes have the same effect together as one by one, and as in release 0.10.0."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from hashlib import sha256
 

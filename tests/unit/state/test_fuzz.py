@@ -1,7 +1,5 @@
 """Fuzz tests: `apply` handles arbitrary bytes in an entry, and rejected commands change nothing."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests that batches of key writes have the outcomes, events and state that earlier releases stored."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections.abc import Sequence

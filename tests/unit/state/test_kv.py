@@ -1,8 +1,6 @@
 """Tests for KV behavior that the comparison with etcd cannot cover: Rocinante's own limits, chunked reads, incremental
 compaction, paging, and the revisions that a restored cluster skips."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from unittest.mock import Mock

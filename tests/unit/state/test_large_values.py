@@ -1,7 +1,5 @@
 """Tests that readers load only a few values at a time, since the values on disk may not fit in memory."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.errors import ResourceExhausted

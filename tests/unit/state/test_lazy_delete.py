@@ -2,8 +2,6 @@
 
 `test_disk_keys.py` compares them with immediate deletions in every state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Tests for lease expiry, which uses the leader's uptime, or the cluster time at cluster version 2."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import nullcontext
 from typing import Any

@@ -5,8 +5,6 @@ Several leaders, including deposed ones, can pull the same flows concurrently, a
 or duplicated. These tests model the log by applying some of the commands, in any order and more than once. The replica
 must only ever contain records that the source had, and a final puller must bring it fully up to date."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Direct tests of the rules for replicated keys in docs/internals/links.md. test_replicated_keys.py has the others."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock, patch
 
 from rocinante.pb.etcd import rpc_pb2

@@ -2,8 +2,6 @@
 
 They use no fixtures, so that tests/mutation can run them without pytest."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.errors import FailedPrecondition

@@ -1,7 +1,5 @@
 """Direct tests of the rules for stick entries in docs/internals/links.md. test_stick_links.py has the others."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from rocinante.state.command import CommandKind

@@ -3,8 +3,6 @@
 Old flows stay visible until the source reports that the sync is complete. A flow that moved to another datacenter and
 ended there must not reappear through its old record."""
 
-from __future__ import annotations
-
 import random
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests that a history token is accepted exactly by the logs that contain its position."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.errors import InvalidArgument

@@ -2,8 +2,6 @@
 
 Flows stored with IPv4-mapped addresses (::ffff:192.0.2.1) must be found, counted and deleted as IPv4 flows."""
 
-from __future__ import annotations
-
 import random
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests that coalesced flow changes produce the same table as applying the original changes in order."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -2,8 +2,6 @@
 
 Covers a copy taken while the node was running, truncated files, and LevelDB failing to create a file."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource
@@ -109,7 +107,7 @@ def test_directory_copied_during_writes_is_complete_or_rejected(tmp_path: Path) 
         try:
             assert start_and_read_keys(node_dir / "copy", base, log, random.choice((0, 1 << 20))) == rows
             complete += 1
-        except (DataDirectoryError, StorageError):
+        except DataDirectoryError, StorageError:
             rejected += 1
     assert complete > 3
     assert rejected > 3

@@ -4,8 +4,6 @@ Keys and values are in separate databases. Each retains a prefix of its unsynced
 different points. The tests therefore restart the node after every write to either database, while it executes large
 deletions, compacts versions and loads a snapshot from the leader. The keys are then compared with a reference model."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

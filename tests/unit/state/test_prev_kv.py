@@ -1,8 +1,6 @@
 """Tests that the previous values of a large deletion, which are read outside the state machine, match those that it
 would have read."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing, suppress
 from random import Random

@@ -1,7 +1,5 @@
 """Tests that PUT events report exactly the live flows whose backend changed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

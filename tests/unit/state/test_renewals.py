@@ -1,7 +1,5 @@
 """Tests that a renewal extends a flow's lifetime in all datacenters, and never outranks a decision."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

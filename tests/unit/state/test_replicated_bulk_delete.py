@@ -1,8 +1,6 @@
 """Tests for large deletions of replicated keys. Their write stamps are created in steps, whose timing must not be
 observable."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

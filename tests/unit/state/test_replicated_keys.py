@@ -1,7 +1,5 @@
 """Tests that replicated keys converge across three datacenters, in any order of events."""
 
-from __future__ import annotations
-
 import random
 import struct
 

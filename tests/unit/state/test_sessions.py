@@ -1,7 +1,5 @@
 """Tests for client sessions: at-most-once execution and resource limits."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests the digest of replicated keys and stick entries, and the comparison of two of them."""
 
-from __future__ import annotations
-
 from itertools import count
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Tests that a read never holds the state machine lock while it waits for a slow disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

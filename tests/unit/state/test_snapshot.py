@@ -1,7 +1,5 @@
 """Tests that snapshots can be taken while entries are applied, and are restored completely or not at all."""
 
-from __future__ import annotations
-
 import random
 import threading
 import zlib

@@ -1,7 +1,5 @@
 """Tests that filters spare the status records of backends, and that a full table has room for them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,8 +1,6 @@
 """Tests that cleared stick table entries stay cleared despite in-flight writes, and that the fast search for a server's
 entries matches decoding each entry."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

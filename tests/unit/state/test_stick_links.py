@@ -1,7 +1,5 @@
 """Tests that stick tables converge across datacenters when changes arrive late, twice or through a full sync."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import pytest

@@ -1,8 +1,6 @@
 """Tests for the STICK_* commands and stick table reads, compared with a dictionary model that handles one entry at a
 time."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Readers, watchers and snapshots run concurrently with the thread that applies entries and the thread that executes
 deletions and writes to disk. Each result is compared with a reference model at the same revision."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

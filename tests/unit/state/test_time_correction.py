@@ -1,7 +1,5 @@
 """Tests for the effect of a cluster time correction on the state and on commands sent before it."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.errors import FailedPrecondition, InvalidArgument

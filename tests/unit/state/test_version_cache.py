@@ -1,7 +1,5 @@
 """Tests of the cache of the latest versions of on-disk keys."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 from rocinante.state.kv.disk_layout import encode_batches

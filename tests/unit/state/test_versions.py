@@ -1,7 +1,5 @@
 """Tests for cluster versions: a behavior change takes effect through a log entry, at the same index on all nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante import limits

@@ -1,7 +1,5 @@
 """Runs an in-memory and an on-disk state machine on the same entries and checks that their results match."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 from unittest.mock import patch

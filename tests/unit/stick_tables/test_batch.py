@@ -1,7 +1,5 @@
 """Tests of the columnar encoding of stick table entries: round trips, and rejection of invalid input."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests the encoding of stick table definitions and values against bytes sent by an unmodified HAProxy 2.6."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

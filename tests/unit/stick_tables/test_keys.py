@@ -1,7 +1,5 @@
 """Tests of parsing and formatting stick table keys as text."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of aggregating counters from several load balancers, and of filtering entries by their values."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -5,8 +5,6 @@ The sectors of a write reach the disk in any order. As in the kernel, a failed s
 readable until the power loss, but become durable only if they are written and synced again. Directory entries are
 durable once their directory has been synced."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from random import Random

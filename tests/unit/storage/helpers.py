@@ -1,7 +1,5 @@
 """Helpers that create and read logs and snapshots for the storage tests."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Creates data directories in the format of version 0.1.0, which stores the log in LevelDB."""
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Sequence

@@ -1,8 +1,6 @@
 """Tests of data directory ownership and initialization. A rejection must be one line, state what to do, and leave the
 directory unchanged."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

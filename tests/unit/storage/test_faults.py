@@ -1,7 +1,5 @@
 """Tests of corrupt logs: either all acknowledged writes are recovered, or loading fails with an error."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Tests of the LevelDB key store on real files: crash recovery, corruption detection and error messages."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from itertools import count

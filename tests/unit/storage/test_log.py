@@ -1,7 +1,5 @@
 """Contract tests for all log stores, and tests that are specific to the on-disk WAL."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

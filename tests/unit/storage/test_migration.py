@@ -1,8 +1,6 @@
 """Tests that a LevelDB log from version 0.1.0 is migrated completely at startup, even if the migration is interrupted
 at any point."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

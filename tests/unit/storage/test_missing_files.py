@@ -1,7 +1,5 @@
 """Tests that open storage detects the loss of every file that the next start needs."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

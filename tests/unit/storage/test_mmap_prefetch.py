@@ -1,7 +1,5 @@
 """Tests of SSTable prefetching, observed through /proc/self/smaps."""
 
-from __future__ import annotations
-
 import mmap
 import re
 from collections.abc import Iterator

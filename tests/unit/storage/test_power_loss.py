@@ -3,8 +3,6 @@
 Recovery must return all acknowledged writes and nothing else, except possibly the one write that was in progress. The
 files are in memory (crash_fs.py), so thousands of crashes take about a second."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from operator import attrgetter
 from random import Random
@@ -227,7 +225,7 @@ def test_crash_at_any_call_keeps_acknowledged_writes(unsynced: str, failure: str
                 in_flight = step.after
                 step.call(host.log)
                 model = step.after
-        except (PowerLoss, StorageError):
+        except PowerLoss, StorageError:
             pass
         if failure == "power":
             host.lose_power(PERSISTED_FRACTIONS[unsynced])

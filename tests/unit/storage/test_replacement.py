@@ -1,7 +1,5 @@
 """Tests of replacing the contents of a data directory, with a crash at every step."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Tests of snapshot stores: a snapshot is visible only when it is complete, and corruption is always detected."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Tests the hash index against a dict model, including full buckets and pages, tombstones and page splits."""
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_left
 from collections.abc import Iterable

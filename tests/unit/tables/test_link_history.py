@@ -1,7 +1,5 @@
 """Tests of `EpochHistory`: which positions it covers, and where it forks from a replica."""
 
-from __future__ import annotations
-
 from rocinante.tables.replication_history import (
     Epoch,
     EpochHistory,

@@ -1,7 +1,5 @@
 """Tests of memory-mapped arrays on systems other than Linux, where a client's mirror uses them."""
 
-from __future__ import annotations
-
 import mmap
 import runpy
 import sys

@@ -1,7 +1,5 @@
 """Tests `RowStore` against a dict model, and checks that row assignment is the same in every process."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Tests that the benchmarks generate valid flow batches and compute their statistics correctly."""
 
-from __future__ import annotations
-
 from array import array
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests the rate search, the statistics and the system names of the fleet benchmark."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Container
 

@@ -1,7 +1,5 @@
 """Generates Caddyfile snippets from `templates/caddy`."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping, Sequence
 

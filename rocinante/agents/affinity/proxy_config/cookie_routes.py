@@ -4,8 +4,6 @@ It finds the *tag* of a backend in the cookie. If another backend serves the req
 (cookies.py), under the name of the cookie that it has found. Without one, it uses the spare's name, which overwrites no
 cookie that the browser has merely withheld."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

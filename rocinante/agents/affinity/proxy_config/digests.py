@@ -3,8 +3,6 @@
 The check does not know the options with which a file was generated. The file therefore has a digest of what the same
 release and service give with fixed options."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Generates the two files that a site's Envoy configuration includes, from `templates/envoy` and `scripts`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Generates HAProxy's backends, and the lines of its handover, from `templates/haproxy`."""
 
-from __future__ import annotations
-
 import math
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The functions that all templates in `templates/nginx` can call."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The key and the tags of nginx's leases. `templates/nginx/leases.conf.j2` explains how nginx verifies them."""
 
-from __future__ import annotations
-
 import hmac
 import os
 import re

@@ -3,8 +3,6 @@
 None of them depends on the other services, so files that were generated at different times or from different lists can
 fail to match, but do not lead to another service."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from hashlib import sha256

@@ -6,8 +6,6 @@ head. One run of `scripts/relay.lua` serves all requests of a connection from th
 site, so it notices at once when a client has left. A second thread copies each response. Bodies pass unchanged, and are
 parsed only to find their end. If that is in doubt, neither connection is used again."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Final

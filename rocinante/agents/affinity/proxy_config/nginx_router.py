@@ -1,8 +1,6 @@
 """Generates the nginx files with which a site changes only the target of its `proxy_pass`: that with the routers, and
 the handover file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

@@ -3,8 +3,6 @@
 njs 0.7.9 frees no memory before a session ends. No function of `scripts/stream.js` therefore runs for each packet or at
 a fixed interval."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The options of a generated proxy configuration, and the safe forms of the names in it."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 A line with only a statement or a comment leaves nothing in the output. An expression loses its last newline, so a macro
 can stand on a line of its own. A template's first comment explains its design."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable

@@ -19,6 +19,4 @@ The cost is twice the memory of a local mirror, once per host, and the updater a
     mirror.py         the public API (`SharedFlowMirror`), file ownership among processes, and the updater
 """
 
-from __future__ import annotations
-
 __all__: list[str] = []

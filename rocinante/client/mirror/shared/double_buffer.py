@@ -4,8 +4,6 @@
 The table may change during a lookup, which can then read inconsistent data. In that case the result is discarded and
 the lookup is retried."""
 
-from __future__ import annotations
-
 import threading
 import time
 import weakref
@@ -13,7 +11,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
 from itertools import count
-from typing import Concatenate, Final, ParamSpec, TypeVar
+from typing import Concatenate, Final
 
 from rocinante.client.constants import MIRROR_READ_ATTEMPTS, MIRROR_UPDATE_PAUSE_S_MAX
 from rocinante.client.mirror.shared.header import (
@@ -222,10 +220,6 @@ _INDEX_COUNTER_COUNT: Final = 6
 """Number of hash index counters, which come last in a row store's counters."""
 
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
-
 class Ipv4FastPath:
     """Fast path for single lookups in one version of a row store. Used in the common case that all flows are IPv4 and
     from one datacenter."""
@@ -376,7 +370,9 @@ class SharedTableReader(MirrorReadMixin):
         """The log index up to which all changes have been applied."""
         return self._get_current_snapshot().manifest.index
 
-    def _call_locked(self, func: Callable[Concatenate[FlowTables, P], T], *args: P.args, **options: P.kwargs) -> T:
+    def _call_locked[**P, T](
+        self, func: Callable[Concatenate[FlowTables, P], T], *args: P.args, **options: P.kwargs
+    ) -> T:
         """Calls `func` on the published version of the table without locking, and retries if that version was
         overwritten during the call."""
         for attempts in count(1):

@@ -13,8 +13,6 @@ The page consists of 8-byte words. The updater process writes each word atomical
 
 The words are followed by the current error, stored as JSON with a checksum."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import itertools

@@ -12,8 +12,6 @@ the data that a reader sees at generation N stays valid until update N + 2 begin
 A manifest holds, as JSON, the counters of a buffer that are not stored in its arrays (`RowStore.counts`). It is written
 while the other buffer is active."""
 
-from __future__ import annotations
-
 import json
 import mmap
 import os

@@ -14,8 +14,6 @@ are stale.
 A lock belongs to the open file description, which a forked child shares. The child therefore closes its descriptors
 immediately (`after_fork`) and joins the mirror on its own."""
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import math
@@ -144,7 +142,7 @@ class SharedMirrorFiles:
     def load_members(self) -> tuple[str, ...]:
         try:
             return parse_endpoints(self._get_path("members").read_text())
-        except (OSError, ValueError, InvalidArgument):
+        except OSError, ValueError, InvalidArgument:
             return ()
 
     # --- table files
@@ -370,7 +368,7 @@ class SharedFlowMirror(FlowMirror):
                 self._try_become_updater()
                 self._save_members()
                 table.release_stale_table()
-            except (RocinanteError, OSError):
+            except RocinanteError, OSError:
                 logger.exception("failed to take over as the shared mirror's updater")
         if not closed_event.is_set():  # the client was closed
             self.end()

@@ -1,7 +1,5 @@
 """Describes gRPC requests and their responses for the audit log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

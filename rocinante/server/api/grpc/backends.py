@@ -1,7 +1,5 @@
 """The rocinante.v1.Backend service."""
 
-from __future__ import annotations
-
 from rocinante.formats.dataclass_convert import dataclass_to_message
 from rocinante.pb.v1 import backend_pb2 as pb
 from rocinante.server.api.grpc.call import GrpcContext, GrpcService, RpcMethod

@@ -9,8 +9,6 @@ builds the full cluster status, which is too expensive to do per call, so `Leade
 every `LEADER_CACHE_AGE_S_MAX`. Clients treat the leader as a hint: a value that is 50 ms old costs at most one
 forwarded request."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading
@@ -18,7 +16,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from google.protobuf.descriptor import ServiceDescriptor
 from google.protobuf.message import Message
@@ -44,10 +42,8 @@ from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
 from rocinante.server.interfaces import NodeInterface, NodeStatus, ProposalOutcome, ReadPoint, SessionRequestId
 from rocinante.state.command import CommandKind, wrap_with_auth_revision
 
-T = TypeVar("T")
-Request = TypeVar("Request", bound=Message)
 Handler = Callable[["GrpcContext", Any], Awaitable[Message | bytes | None]]
-UnaryHandler = Callable[["GrpcContext", Request], Awaitable[Message | bytes | None]]
+type UnaryHandler[Request: Message] = Callable[[GrpcContext, Request], Awaitable[Message | bytes | None]]
 
 logger = logging.getLogger(__name__)
 _INTERNAL_ERROR_MESSAGE: Final = "internal error; see the node's log for details"
@@ -215,7 +211,7 @@ class GrpcContext:
         shared = self._shared
         return shared.bridge.wait(shared.node.read(linearizable=linearizable, timeout_s=self.timeout_s()))
 
-    async def wait(self, future: Future[T], *, is_long_running: bool = False) -> T:
+    async def wait[T](self, future: Future[T], *, is_long_running: bool = False) -> T:
         """Waits for the future of a node operation that has no timeout of its own.
 
         The wait ends at the client's deadline or at the limit for all calls, whichever comes first. With
@@ -228,10 +224,10 @@ class GrpcContext:
         except TimeoutError:
             raise OutcomeUnknown("the request timed out; it may still take effect") from None
 
-    def run_node_mutation(self, start: Callable[[], Future[T]]) -> Awaitable[T]:
+    def run_node_mutation[T](self, start: Callable[[], Future[T]]) -> Awaitable[T]:
         return self.wait(start())
 
-    def wait_for_node_condition(self, start: Callable[[], Future[T]], _timeout_s: float) -> Awaitable[T]:
+    def wait_for_node_condition[T](self, start: Callable[[], Future[T]], _timeout_s: float) -> Awaitable[T]:
         return self._shared.bridge.wait(start())
 
     async def poll_until(self, predicate: Callable[[], bool], timeout_s: float) -> bool:
@@ -241,12 +237,12 @@ class GrpcContext:
             await asyncio.sleep(POLL_INTERVAL_S)
         return is_satisfied
 
-    def offload(self, work: Callable[[], T]) -> Awaitable[T]:
+    def offload[T](self, work: Callable[[], T]) -> Awaitable[T]:
         return self._shared.offload(work)
 
     prepare_command = offload
 
-    def read_keys(self, work: Callable[[], T], *, is_cheap: bool = True) -> Awaitable[T]:
+    def read_keys[T](self, work: Callable[[], T], *, is_cheap: bool = True) -> Awaitable[T]:
         return self._shared.read_keys(work, is_cheap=is_cheap)
 
     async def write(self, message: Message) -> None:
@@ -332,14 +328,14 @@ class GrpcSharedResources:
         for workers in (self._workers, self.readers, self._slow_worker):
             workers.close()
 
-    async def offload(self, work: Callable[..., T], *arguments: Any) -> T:
+    async def offload[T](self, work: Callable[..., T], *arguments: Any) -> T:
         """Runs work that takes more than about a millisecond, such as a large response or batch, on a worker thread.
 
         This keeps the event loop free, which also carries the peers' heartbeats. The limit on concurrent calls bounds
         the queue."""
         return await asyncio.get_running_loop().run_in_executor(self._workers, partial(work, *arguments))
 
-    async def read_keys(self, work: Callable[[], T], *, is_cheap: bool = True) -> T:
+    async def read_keys[T](self, work: Callable[[], T], *, is_cheap: bool = True) -> T:
         """Runs a function that reads from the key-value store, on a reader thread if the disk is slow.
 
         Every key read of a call must use this method or check `key_reads_may_block` itself, so that the event loop
@@ -349,7 +345,7 @@ class GrpcSharedResources:
             return await self.bridge.wait(self.readers.submit(work))
         return work() if is_cheap else await self.offload(work)
 
-    async def offload_slow(self, work: Callable[..., T], *arguments: Any) -> T:
+    async def offload_slow[T](self, work: Callable[..., T], *arguments: Any) -> T:
         """Runs work that may take seconds on a dedicated thread, one job at a time, so that it delays nothing else."""
         return await asyncio.get_running_loop().run_in_executor(self._slow_worker, partial(work, *arguments))
 

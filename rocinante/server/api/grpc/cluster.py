@@ -3,8 +3,6 @@ rocinante.v1.Admin service, which acts on the local node only.
 
 `Status`, `Members` and the list methods respond from the local state, without contacting other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

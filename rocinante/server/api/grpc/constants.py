@@ -1,8 +1,6 @@
 """Limits and timeouts that only the gRPC API uses, with units in their names. Shared limits are in
 rocinante/limits.py."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.limits import KIB, MIB

@@ -1,8 +1,6 @@
 """The rocinante.v1.Link service: the replication methods that other datacenters call, and the methods with which
 operators inspect and control replication between datacenters."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Final
@@ -192,7 +190,7 @@ class DatacenterLinkService(GrpcService):
     async def control_link(self, ctx: GrpcContext, request: pb.ControlLinkRequest) -> pb.ControlLinkResponse:
         try:
             action = LinkAction[pb.ControlLinkRequest.Action.Name(request.action)]
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise InvalidArgument("action", f"unknown value {request.action}") from None
         result = await ctx.wait(self._node.links.control_link(request.datacenter, action))
         return pb.ControlLinkResponse(index=result.index, flows=result.flows, left=result.remaining)

@@ -1,8 +1,6 @@
 """The rocinante.v1.Flow service. It translates protobuf messages for `server/api/handlers/flows.py` and starts the
 watches of `watch/`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace

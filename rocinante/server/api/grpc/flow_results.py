@@ -1,7 +1,5 @@
 """Builds the responses that have flows as objects, from their serialized parts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final

@@ -6,8 +6,6 @@ cross-thread wakeup of an event loop costs a system call. Completed futures are 
 loop is woken once for all of them: `call_soon_threadsafe` is called only if no wakeup is pending. The flag is cleared
 *before* the deque is drained, so that no future is missed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
@@ -15,11 +13,9 @@ from concurrent.futures import Future
 from functools import partial
 from threading import get_ident
 from types import coroutine
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from rocinante.net.scheduler import get_scheduler
-
-T = TypeVar("T")
 
 
 class CancelableCall(Protocol):
@@ -43,7 +39,7 @@ class FutureBridge:
         self._is_drain_scheduled = False
 
     @coroutine
-    def wait(self, future: Future[T]) -> Generator[Any, Any, T]:
+    def wait[T](self, future: Future[T]) -> Generator[Any, Any, T]:
         """Waits for a future and returns its result. Canceling the wait does not cancel the node's operation."""
         if not future.done():
             if self.is_running:
@@ -54,7 +50,7 @@ class FutureBridge:
                 yield from waiter
         return future.result()
 
-    def call_when_done(self, future: Future[T], callback: Callable[[Future[T]], None]) -> None:
+    def call_when_done[T](self, future: Future[T], callback: Callable[[Future[T]], None]) -> None:
         """Calls `callback` with the future, on the event loop, once the future is done."""
         if future.done():
             callback(future)
@@ -112,7 +108,7 @@ class _CoroutineDriver:
         bridge.is_running = True
         try:
             awaited = coro.send(None)
-        except (StopIteration, asyncio.CancelledError):
+        except StopIteration, asyncio.CancelledError:
             self._coro = None
             return
         finally:
@@ -136,7 +132,7 @@ class _CoroutineDriver:
         if coro is not None:
             try:
                 coro.throw(asyncio.CancelledError())
-            except (asyncio.CancelledError, StopIteration):
+            except asyncio.CancelledError, StopIteration:
                 return
             coro.close()
 

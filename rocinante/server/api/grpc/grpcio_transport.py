@@ -1,8 +1,6 @@
 """The optional grpcio transport (`grpc: {transport: grpcio}`), which passes calls from a grpcio server to the router.
 The default transport is `net/server.py`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Sequence

@@ -7,8 +7,6 @@ reported by `/readyz`, and NOT_SERVING otherwise.
 Rocinante's messages are in a separate descriptor pool (`rocinante/pb/pool.py`), while the health and reflection
 messages are in protobuf's default pool. Reflection uses a third pool that holds a copy of both."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any, Final

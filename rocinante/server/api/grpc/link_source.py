@@ -15,8 +15,6 @@ A sync can take a long time, so an interrupted one resumes where it stopped (`Li
 also continues if the history does not reach back far enough: another pass then sends what has changed in the
 meantime."""
 
-from __future__ import annotations
-
 import asyncio
 from enum import Enum, auto
 from functools import partial

@@ -1,7 +1,5 @@
 """Selects the changes in the applied log that the source of a link sends to one subscriber."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

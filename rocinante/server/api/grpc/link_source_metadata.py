@@ -2,8 +2,6 @@
 clock, the timestamp echo for measuring the round-trip time, and the digests with which the subscriber verifies its
 replica."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Final

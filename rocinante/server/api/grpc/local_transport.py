@@ -1,8 +1,6 @@
 """The in-process transport, which passes calls to the router without a connection. Implements
 `rocinante.server.interfaces.LocalRpcInterface`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import Future

@@ -3,8 +3,6 @@
 Only the server's thread writes them. Any thread may read them, because each number is a single object that is replaced
 atomically. The values that a reader sees differ by at most one call. Nothing is allocated per call."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.formats.histogram import Histogram

@@ -7,8 +7,6 @@ protobuf copies a bytes field twice, into the message and out of it, and a flow 
 known encoder writes fields in numerical order, so field 1 comes first and can be sliced from the serialized request. If
 it does not come first, `find_leading_field` reports that, and the entire request is parsed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ All transports share the steps around a call that are implemented here: rejectin
 authorization, size checks, parsing, error mapping, the leader in the trailing metadata, metrics and the audit log.
 Requests and responses are passed as bytes, because a serialized request is also the body of its command."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace

@@ -10,8 +10,6 @@ rejected with UNAVAILABLE, and open streams are closed. Third-party clients woul
 a node does not accept their connections before it can serve them (`set_accept_policy`), and drains them to other nodes
 before it stops (`drain_clients`). The server owns its thread, and `stop` leaves no thread or open port behind."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -1,8 +1,6 @@
 """The rocinante.v1.Stick service. It translates protobuf messages for `server/api/handlers/stick_tables.py` and
 starts stick table watches (`watch/`)."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from rocinante.errors import InvalidArgument

@@ -11,12 +11,10 @@ node declares this in the call's metadata (`CAN_FAIL_OVER`). For all other clien
 leader is back, as in etcd. Unlike with etcd's `hasleader` (`etcd/service.py`), a watch may start without a leader and
 receives everything that this node has. Clients thus still get the tables and the history while no node has a leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from math import inf
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from rocinante import error_fragments
 from rocinante.errors import Reason, RocinanteError, Unavailable
@@ -24,12 +22,10 @@ from rocinante.net.metadata import Metadata
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.futures import WakeupEvent
 
-T = TypeVar("T")
-A = TypeVar("A")
 _PERMISSION_EXPIRED: Final = "the permission for this stream has expired"
 
 
-class _AbortableCalls(Generic[A]):
+class _AbortableCalls[A]:
     """A set of in-flight calls that can be aborted with an error. Used on the event loop only."""
 
     def __init__(self) -> None:
@@ -37,7 +33,7 @@ class _AbortableCalls(Generic[A]):
         """Maps the timeout that guards each call to the information registered for that call."""
         self._errors: dict[asyncio.Timeout, RocinanteError] = {}
 
-    async def run(self, work: Awaitable[T], info: A, remaining_s: float | None = None) -> T:
+    async def run[T](self, work: Awaitable[T], info: A, remaining_s: float | None = None) -> T:
         """Awaits `work` in the current task. If the call is aborted, raises the error that was passed to `abort`."""
         timeout = asyncio.timeout(remaining_s)
         try:
@@ -80,7 +76,7 @@ class StreamRegistry:
         for timeout in self._streams.calls:
             self._streams.abort(timeout, Unavailable(reason))
 
-    async def run(self, work: Coroutine[Any, Any, T], permission_remaining_s: Callable[[], float]) -> T:
+    async def run[T](self, work: Coroutine[Any, Any, T], permission_remaining_s: Callable[[], float]) -> T:
         """Runs a stream's handler in the current task. Raises Unavailable if the stream is aborted.
 
         `permission_remaining_s` returns how long the caller's permission remains valid. It is checked again here,
@@ -116,7 +112,7 @@ class LeaderLossMonitor:
         self._leader_seen_s = now_s()
         """The last time at which there was a leader, or no call required one."""
 
-    async def run(self, work: Awaitable[T], error: RocinanteError) -> T:
+    async def run[T](self, work: Awaitable[T], error: RocinanteError) -> T:
         """Awaits `work`. Raises `error` once there has been no leader for `bounds.NO_LEADER_TIMEOUT_S`."""
         return await self._waiting.run(work, (self._now_s(), error))
 

@@ -1,8 +1,6 @@
 """Decides whose status reports a caller may send and read. One that is limited to services is limited to their
 balancers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rocinante.flows.session import try_abbreviate

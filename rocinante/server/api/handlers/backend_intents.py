@@ -5,8 +5,6 @@ removes the owner. There is one exception, so that a retry cannot extend a drain
 already stored keeps the deadline, and after it the state `disabled`. For example, `--deadline 30m` at 12:00 and again
 at 12:20 ends at 12:30, whereas `--deadline 1h` at 12:20 ends at 13:20."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.backends.records import CUT_COUNT_MAX, BackendIntent, encode_intent

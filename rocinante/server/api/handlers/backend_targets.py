@@ -1,7 +1,5 @@
 """Finds the backends that a request names. A *target* is IP:PORT, NAME:PORT, or a host without a port."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from typing import Final, NamedTuple
 
@@ -40,7 +38,7 @@ def parse_targets(texts: Sequence[object]) -> list[Target]:
         raise InvalidArgument("backends", f"must have 1 to {TARGETS_MAX} items")
     try:
         return list(map(_parse_target, texts))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InvalidArgument(
             "backends", "each must be an IP address and a port, such as 10.0.0.5:8000, or NAME:PORT, or only a host"
         ) from None

@@ -3,8 +3,6 @@
 A backend's state is a flow (backends/records.py). A request that names no service applies to those for which the
 caller has the permission."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

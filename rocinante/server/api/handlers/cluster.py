@@ -1,13 +1,11 @@
 """Request handlers for cluster operations: adding and finding members, finalizing an upgrade, setting the cluster time,
 managing client sessions, listing events, and waiting for a write to reach a node or datacenter."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Sequence
 from functools import partial
 from time import monotonic
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from rocinante.errors import FailedPrecondition, OutcomeUnknown
 from rocinante.formats.health import AGENT_KINDS, FLOW_DATA_KINDS
@@ -25,7 +23,6 @@ from rocinante.server.interfaces import (
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.command import CommandKind
 
-T = TypeVar("T")
 _CLOCK_OFFSET_MS_MAX: Final = 60_000
 _SLEW_THRESHOLD_MS: Final = 1_000
 """An error of the cluster time up to this size is not stepped. The leader slews it instead."""
@@ -142,7 +139,7 @@ async def has_lost_position(ctx: RequestContext, index: int, history: bytes) -> 
     return not is_applied()
 
 
-async def list_events(
+async def list_events[T](
     ctx: RequestContext,
     since_ms: int,
     limit: int,

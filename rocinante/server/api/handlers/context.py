@@ -1,13 +1,11 @@
 """The request context that handlers receive, parsing of client session headers, and checks for the cluster version that
 a request requires."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
 from string import hexdigits
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from rocinante.errors import FailedPrecondition, InvalidArgument, Reason
 from rocinante.identity import parse_id
@@ -16,7 +14,6 @@ from rocinante.server.interfaces import NodeInterface, ProposalOutcome, ReadPoin
 from rocinante.state.cluster_versions import COMMAND_MIN_VERSIONS
 from rocinante.state.command import CommandKind
 
-T = TypeVar("T")
 POLL_INTERVAL_S: Final = 0.02
 """Interval at which `RequestContext.poll_until` evaluates its predicate."""
 
@@ -56,24 +53,24 @@ class RequestContext(Protocol):
         once. A session's sequence number identifies a single command. A request that needs several commands
         (`is_multi_command`) therefore does not use it, and its commands must be idempotent."""
 
-    def run_node_mutation(self, start: Callable[[], Future[T]]) -> Awaitable[T]:
+    def run_node_mutation[T](self, start: Callable[[], Future[T]]) -> Awaitable[T]:
         """Starts a mutating operation on the node and waits for it until the caller's timeout."""
 
-    def wait_for_node_condition(self, start: Callable[[], Future[T]], timeout_s: float) -> Awaitable[T]:
+    def wait_for_node_condition[T](self, start: Callable[[], Future[T]], timeout_s: float) -> Awaitable[T]:
         """Awaits a node operation that only waits for a condition, has no side effects, and times out by itself after
         `timeout_s`."""
 
     def poll_until(self, predicate: Callable[[], bool], timeout_s: float) -> Awaitable[bool]:
         """Polls `predicate` until it is true or `timeout_s` has passed. Returns its last result."""
 
-    def offload(self, work: Callable[[], T]) -> Awaitable[T]:
+    def offload[T](self, work: Callable[[], T]) -> Awaitable[T]:
         """Runs work that takes more than about a millisecond without blocking the event loop."""
 
-    def read_keys(self, work: Callable[[], T], *, is_cheap: bool = True) -> Awaitable[T]:
+    def read_keys[T](self, work: Callable[[], T], *, is_cheap: bool = True) -> Awaitable[T]:
         """Runs work that reads keys and may therefore block on a slow disk. `is_cheap` means that it otherwise takes
         less than about a millisecond."""
 
-    def prepare_command(self, work: Callable[[], T]) -> Awaitable[T]:
+    def prepare_command[T](self, work: Callable[[], T]) -> Awaitable[T]:
         """Runs the work that converts a large request into a Raft command, without blocking the event loop."""
 
 

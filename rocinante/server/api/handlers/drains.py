@@ -1,7 +1,5 @@
 """Request handlers for the end of a drain: whether a backend is safe to stop, and which balancers are waited for."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rocinante import limits

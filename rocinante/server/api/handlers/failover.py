@@ -1,7 +1,5 @@
 """Request handlers that report whether a failover would succeed, and that begin an evacuation, a return or a drill."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Sequence

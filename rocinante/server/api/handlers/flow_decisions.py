@@ -1,7 +1,5 @@
 """Converts the `decisions` of a delayed request to the times in its command (`state/flow_decisions.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rocinante.errors import InvalidArgument

@@ -1,7 +1,5 @@
 """The request handler for conditional and partial flow writes (`state/flow_update.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import Final, NamedTuple

@@ -3,15 +3,13 @@
 A read passes its result to `build_response`, which creates the API's response and may run on another thread. An invalid
 request raises InvalidArgument. A filter selects the status records of backends only if it names their zone."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from time import monotonic
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument, RocinanteError
@@ -46,7 +44,6 @@ from rocinante.tables.flow_commands import (
 )
 from rocinante.tables.flow_rows import StoredFlow
 
-T = TypeVar("T")
 _ALL_ORIGINS: Final = "*"
 """The origin of a deletion that selects all origins. It is not a valid datacenter name."""
 INLINE_BYTES_MAX: Final = 32 * limits.KIB
@@ -189,7 +186,7 @@ def select_readable(ctx: RequestContext, flow_filter: FlowFilter) -> FlowFilter:
     return flow_access.restrict_filter(ctx.principal, flow_filter.for_request())
 
 
-async def get(
+async def get[T](
     ctx: RequestContext,
     keys: Sequence[bytes],
     build_response: Callable[[Sequence[StoredFlow | None], ReadPoint], T],
@@ -209,7 +206,7 @@ async def get(
     return look_up_flows() if len(keys) <= INLINE_FLOWS_MAX else await ctx.offload(look_up_flows)
 
 
-async def list_page(
+async def list_page[T](
     ctx: RequestContext,
     flow_filter: FlowFilter,
     build_response: Callable[[FlowListPage], T],
@@ -242,7 +239,7 @@ async def list_page(
     return await ctx.offload(read_flow_page)
 
 
-async def list_top(
+async def list_top[T](
     ctx: RequestContext,
     flow_filter: FlowFilter,
     build_response: Callable[[FlowListPage], T],
@@ -262,7 +259,7 @@ async def list_top(
     )
 
 
-async def list_ranked(
+async def list_ranked[T](
     ctx: RequestContext,
     flow_filter: FlowFilter,
     build_response: Callable[[FlowListPage, int], T],
@@ -292,7 +289,7 @@ async def list_ranked(
     return await list_top(ctx, flow_filter, build_ranked_page, order=order, limit=end, linearizable=linearizable)
 
 
-async def count_by_group(
+async def count_by_group[T](
     ctx: RequestContext,
     flow_filter: FlowFilter,
     build_response: Callable[[Counter[FlowGroup], ReadPoint], T],

@@ -8,12 +8,10 @@ identically on every node.
 The `body` argument is the serialized request, if the API has it. A command body has the same format, so these bytes are
 used unchanged."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from google.protobuf.message import Message
 
@@ -35,14 +33,13 @@ from rocinante.state.kv.validation import (
 from rocinante.state.lease_reads import LeaseReads
 from rocinante.state.leases import TTL_S_MAX, TTL_S_MIN, encode_lease_grant
 
-T = TypeVar("T")
 _CHEAP_READ_KEYS_MAX: Final = 64
 """A range read that is limited to at most this many keys is considered cheap."""
 _GENERATED_LEASE_ID_MIN: Final = JSON_SAFE_INT_MAX + 1
 """A smaller ID would be a number in JSON, which a client that has only seen strings does not expect."""
 
 
-async def read(
+async def read[T](
     ctx: RequestContext,
     request: pb.RangeRequest,
     build_response: Callable[[pb.RangeResponse, ReadPoint], T],

@@ -3,8 +3,6 @@ a read point.
 
 An invalid request raises InvalidArgument, and an unknown table raises NotFound."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import groupby

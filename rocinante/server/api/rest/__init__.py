@@ -14,8 +14,6 @@
     workers                the waitress thread pools that run the application
 """
 
-from __future__ import annotations
-
 from rocinante.server.api.rest.server import RestServer
 
 __all__ = ["RestServer"]

@@ -5,8 +5,6 @@ Every response, including an error, has the security headers from `security.py`,
 known. Errors are JSON: `{"error": {"code", "message"}}`. `errors.HTTP_STATUS` maps every error that a handler raises to
 an HTTP status."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable

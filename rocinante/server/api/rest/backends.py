@@ -1,7 +1,5 @@
 """REST routes for the state and health of the application's backends."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.errors import InvalidArgument

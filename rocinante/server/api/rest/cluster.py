@@ -5,8 +5,6 @@ Read-only routes need no consensus and respond in every state, including `not_re
 a membership change; any other node responds with 503 and the leader's endpoint. The response is sent once the change is
 committed. Every write is a DELETE, or a POST with a JSON body, so that a cross-site page cannot send it."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

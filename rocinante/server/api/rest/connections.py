@@ -5,8 +5,6 @@ At the connection limit, a new connection evicts the one that has been idle long
 descriptors are scarce, the new connection is a spare: it serves a single health check or lease renewal. Streams and
 lock requests have a separate limit (see `workers.py`)."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import threading

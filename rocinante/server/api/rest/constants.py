@@ -1,7 +1,5 @@
 """Limits and timeouts of the REST server. Limits shared with other components are in `rocinante/limits.py`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, KIB, MIB

@@ -6,8 +6,6 @@ status respond even while nothing commits. A request that does not get a slot wi
 be retried; if no leader is known, it is rejected immediately. Urgent requests have dedicated threads (see
 `workers.py`)."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Awaitable, Callable, Container, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
@@ -17,7 +15,7 @@ from dataclasses import KW_ONLY, InitVar, dataclass, field
 from pathlib import Path
 from time import monotonic, sleep
 from types import coroutine
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics
 
@@ -77,7 +75,6 @@ class RestMetrics:
         )
 
 
-T = TypeVar("T")
 WAIT_MARGIN_S: Final = 1.0
 """Extra time to wait for a future after its timeout, in case the node does not enforce the timeout itself."""
 LARGE_BODY_BYTES: Final = 64 * limits.KIB
@@ -200,7 +197,7 @@ class RestServerState:
         return unregister_stream
 
 
-def wait_for_result(future: Future[T], timeout_s: float, *, is_write: bool = True) -> T:
+def wait_for_result[T](future: Future[T], timeout_s: float, *, is_write: bool = True) -> T:
     """Returns the result of a future. On timeout, raises OutcomeUnknown if `is_write` is set, and Unavailable
     otherwise."""
     try:
@@ -249,7 +246,7 @@ class RestContext:
         self._slot_stack = ExitStack()
         self._has_slot = False
 
-    def __getitem__(self, parameter: RouteParameter[T]) -> T:
+    def __getitem__[T](self, parameter: RouteParameter[T]) -> T:
         return parameter.read(self)
 
     def is_connected(self) -> bool:
@@ -299,7 +296,7 @@ class RestContext:
 
     # --- interface for the shared operations
 
-    def run_synchronously(self, operation: Awaitable[T]) -> T:
+    def run_synchronously[T](self, operation: Awaitable[T]) -> T:
         self._has_slot = False
         with self._slot_stack:
             try:
@@ -336,12 +333,12 @@ class RestContext:
         self._acquire_consensus_slot()
         return _wait_for_outcome(self.node.propose(kind, body, session=session, timeout_s=timeout_s), timeout_s)
 
-    async def run_node_mutation(self, start: Callable[[], Future[T]]) -> T:
+    async def run_node_mutation[T](self, start: Callable[[], Future[T]]) -> T:
         timeout_s = self.timeout_s()  # reject an invalid timeout before starting the action
         self._acquire_consensus_slot()
         return wait_for_result(start(), timeout_s)
 
-    async def wait_for_node_condition(self, start: Callable[[], Future[T]], timeout_s: float) -> T:
+    async def wait_for_node_condition[T](self, start: Callable[[], Future[T]], timeout_s: float) -> T:
         self._acquire_consensus_slot()
         return wait_for_result(start(), timeout_s, is_write=False)
 
@@ -352,13 +349,13 @@ class RestContext:
             sleep(POLL_INTERVAL_S)
         return is_satisfied
 
-    async def offload(self, work: Callable[[], T]) -> T:
+    async def offload[T](self, work: Callable[[], T]) -> T:
         return work()
 
-    async def read_keys(self, work: Callable[[], T], *, is_cheap: bool = True) -> T:  # noqa: ARG002  # may block
+    async def read_keys[T](self, work: Callable[[], T], *, is_cheap: bool = True) -> T:  # noqa: ARG002  # may block
         return work()
 
-    async def prepare_command(self, work: Callable[[], T]) -> T:
+    async def prepare_command[T](self, work: Callable[[], T]) -> T:
         with self.server.large_body_slot():
             return work()
 
@@ -369,7 +366,7 @@ def _environ_key(header: str) -> str:
     return name if name == "CONTENT_TYPE" else f"HTTP_{name}"
 
 
-async def _as_coroutine(operation: Awaitable[T]) -> T:
+async def _as_coroutine[T](operation: Awaitable[T]) -> T:
     return await operation
 
 

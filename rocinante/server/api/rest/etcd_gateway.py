@@ -11,8 +11,6 @@ Bytes are base64-encoded, and 64-bit integers are strings. Unknown fields are ig
 clients may be newer. Any other error is rejected: a misspelled enum value or a key that is not base64 would have an
 unintended effect."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator

@@ -18,8 +18,6 @@ and reconnects misses nothing.
 A node that is not ready sends only `role` and `status`. Each stream occupies a thread and counts against the same limit
 as watches (see `workers.py`)."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

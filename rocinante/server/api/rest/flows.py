@@ -1,7 +1,5 @@
 """REST routes for flows. The operations are implemented in `server/api/handlers/flows.py`, which gRPC also uses."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -6,8 +6,6 @@ By default, HAProxy sends its checks with the OPTIONS method and to the path `/`
 Probes need no token and skip the `Host` check. The text of a problem may quote paths and file contents, so a caller
 that may not read `/v1/status` learns only the kind of problem."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final, NamedTuple
 

@@ -7,8 +7,6 @@ match everything. A response body is bytes or an iterator of bytes; `app.py` add
 Long JSON arrays are parsed one element at a time (`iter_json_array`). `json.loads` would hold the GIL until it
 finishes, which blocks the node for half a second on a flow list of the maximum size, 8 MB."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import json
@@ -160,7 +158,7 @@ def encode_cursor(content: bytes) -> str:
 def decode_cursor(text: str) -> bytes:
     try:
         return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
-    except (ValueError, binascii.Error):
+    except ValueError, binascii.Error:
         raise InvalidArgument("cursor", "is invalid; use the cursor from a previous response") from None
 
 

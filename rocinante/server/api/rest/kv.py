@@ -6,8 +6,6 @@ contain keys and values as text if they are UTF-8 and as base64 otherwise, and s
 `mod_revision`; `If-Match` and `If-None-Match: *` make a write conditional on it. A failed condition returns 409 instead
 of the 412 that RFC 9110 specifies, because clients written for released versions expect 409."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -3,8 +3,6 @@
 It accepts all connections, terminates TLS, and owns the client connections (`connections.py`) and the worker pools
 (`workers.py`)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

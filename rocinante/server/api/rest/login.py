@@ -1,8 +1,6 @@
 """Authentication of HTTP requests by `Authorization` header, session cookie or client certificate, and the browser
 login routes. A browser presents a token once and then uses a cookie that scripts cannot read."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any, Final
 

@@ -3,8 +3,6 @@ and docs/reference/metrics.md is generated from it. A test compares that page wi
 
 The REST server declares its own metrics, in `RestMetrics`."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 

@@ -10,8 +10,6 @@ without an equivalent are omitted. Names, labels and the IDs in them follow etcd
 (`contrib/mixin`). Two differ in type: `etcd_server_proposals_committed_total` and `…_applied_total` are gauges in etcd,
 but OpenMetrics allows the `_total` suffix only on counters."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -4,8 +4,6 @@ encodes the error response if it is rejected.
 Only this module determines where a request ends. Waitress receives a rewritten head that declares no body, and the body
 is passed to the application in memory, so the two cannot disagree about framing."""
 
-from __future__ import annotations
-
 import re
 from enum import Enum, auto
 from http import HTTPStatus

@@ -12,14 +12,12 @@ The first paragraph of the handler's docstring becomes the OpenAPI summary, and 
 (getFlow). Each parameter is also declared only once: the same object reads the value from a request and describes it in
 the document."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache
 from importlib import import_module
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from rocinante import limits
 from rocinante.errors import InvalidArgument
@@ -31,7 +29,6 @@ from rocinante.server.api.rest.openapi.schemas import SCHEMAS
 from rocinante.server.auth.permissions import PUBLIC, RequiredPermission
 
 OpenApiSpec = dict[str, Any]
-T_co = TypeVar("T_co", covariant=True)
 
 STRING: Final[OpenApiSpec] = {"type": "string"}
 _FLAG_SCHEMA: Final[OpenApiSpec] = {
@@ -47,10 +44,10 @@ ANY_PATH_PATTERN: Final = r"[\s\S]*"
 """The pattern for a path parameter that can contain slashes and line breaks and need not be UTF-8."""
 
 
-class RouteParameter(Generic[T_co]):
+class RouteParameter[T]:
     """A request parameter: a function that reads its value, and its OpenAPI description."""
 
-    def __init__(self, read: Callable[[RestContext], T_co], *specs: OpenApiSpec, pattern: str = "") -> None:
+    def __init__(self, read: Callable[[RestContext], T], *specs: OpenApiSpec, pattern: str = "") -> None:
         """Initializes the parameter. `specs` are its OpenAPI descriptions; there are several if the value is derived
         from several HTTP parameters. `pattern` is the regular expression for a path parameter that can span more than
         one segment."""
@@ -212,7 +209,6 @@ _CONSENSUS_STATUSES: Final = (409, 429, 503)
 ResponseSpecs = dict[int, OpenApiSpec]
 RouteHandler = Callable[[RestContext], RestResponse | JsonObject]
 """The type of a route handler. If it returns a JSON object, the response has the first declared status."""
-H = TypeVar("H", bound=RouteHandler)
 
 
 def response_spec(
@@ -310,7 +306,7 @@ class RouteGroup:
     def __init__(self, tag: str) -> None:
         self._tag = tag
 
-    def __call__(
+    def __call__[H: RouteHandler](
         self,
         method_and_path: str,
         required_permission: RequiredPermission,

@@ -11,8 +11,6 @@ browser must be blocked. The defenses are:
 - a content security policy that allows only the web UI's own files.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import socket

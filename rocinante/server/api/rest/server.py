@@ -1,7 +1,5 @@
 """The HTTP server for a node's REST API and web UI, with startup and graceful shutdown."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path

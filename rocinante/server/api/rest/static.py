@@ -3,8 +3,6 @@
 The web UI is searched for in this order: the configured `wwwroot`, the source tree, the location where a wheel installs
 it, and the package itself. A missing `wwwroot` therefore causes a warning, but the web UI still works."""
 
-from __future__ import annotations
-
 import functools
 import importlib.resources
 import json
@@ -116,7 +114,7 @@ def _serve_ui_file(ctx: RestContext, name: str) -> RestResponse:
             and path.is_file()
             and not any(part.startswith(".") for part in path.parts[len(root.parts) :])
         )
-    except (OSError, ValueError):
+    except OSError, ValueError:
         is_inside = False
     if not is_inside:
         raise NotFound(f"{error_fragments.NO_SUCH_PATH}/{name[:200]}")
@@ -144,7 +142,7 @@ def _file_etag(path: Path) -> str | None:
     """Returns the ETag of a file, or None if the file does not exist. Unlike Bottle's own ETags, it is quoted."""
     try:
         stat = path.stat()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return f'"{stat.st_mtime_ns:x}-{stat.st_size:x}"'
 

@@ -4,8 +4,6 @@ The stick table routes list tables, page through their entries (individually or 
 The rate limit routes list the keys that are being limited and reset a key's counters, which are stored in stick tables
 (`rocinante.ratelimit`)."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final

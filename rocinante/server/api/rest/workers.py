@@ -11,8 +11,6 @@ request body do not pass through that socket. They stay in memory, keyed by the 
 
 Everything here runs on the listener's event loop, except `_PoolSocket.accept` and `WaitressPool._run_application`."""
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import errno

@@ -16,8 +16,6 @@ request completes.
 After an upgrade, older releases are locked out in three ways: the handshake of every peer stream rejects them, they
 cannot read the upgrade's log entry, and the data directory has a newer format."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

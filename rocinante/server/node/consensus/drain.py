@@ -9,8 +9,6 @@ serve them. After the node starts or is enabled, they wait until it has complete
 (`update_accept_policy`). Before the node leaves, it redirects clients to other nodes and finishes the requests that
 they have already sent (`redirect_clients`)."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -4,8 +4,6 @@ Each iteration drains the ingress queue, steps the messages, counts ticks, submi
 the Readys. Messages go to the transport, entries to the WAL writer, and committed entries to the apply thread. The
 driver never blocks on the disk, a peer or the state machine."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -13,8 +13,6 @@ A node gets the ID before it first stores a term or an entry, and keeps it as lo
 A cluster that was started by release 0.10 or earlier has `UNNAMED_HISTORY`. A node that still runs such a release
 reports no ID, and is accepted by any cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final

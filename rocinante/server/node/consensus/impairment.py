@@ -1,7 +1,5 @@
 """Derives from a node's alarms whether it should be the leader (see `raft/handover.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

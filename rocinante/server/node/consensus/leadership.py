@@ -1,7 +1,5 @@
 """Leader changes: graceful leadership transfer, and fast failover after the leader's process exits."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from concurrent.futures import Future

@@ -7,8 +7,6 @@ its data and stays up to report an alarm, but does not serve requests, vote or a
 A marker file preserves this state across restarts. By then the leader may have compacted the conflicting entries, and
 its snapshot would overwrite the data."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Formats recent Raft log entries as human-readable lines for `/v1/log`, `rocinante log` and the web UI."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -105,7 +103,7 @@ def _describe_command(item: LogCommand) -> str:
         return f"unknown command {item.kind}"
     try:
         return _DESCRIBERS[kind](bytes(item.body)) if kind in _DESCRIBERS else _format_command_kind(kind)
-    except (DecodeError, ValueError, IndexError, InvalidArgument):
+    except DecodeError, ValueError, IndexError, InvalidArgument:
         return f"{_format_command_kind(kind)} (malformed)"
 
 

@@ -1,8 +1,6 @@
 """Tracks the cluster configuration, keeps the transport connected to its members, and proposes membership changes. The
 driver owns this state."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -8,8 +8,6 @@ Incoming messages must respect the same limits as outgoing ones, so that a bug i
 affect the whole cluster. A failed check raises `MalformedPeerMessage`, which names the field. The stream then ends with
 INVALID_ARGUMENT, and the entire message is discarded."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence

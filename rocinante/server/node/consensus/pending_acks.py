@@ -6,8 +6,6 @@ next iteration.
 This module performs no I/O and starts no threads. The driver and the WAL writer share its state without a lock, because
 each field is either written by only one of them or updated by an operation that is atomic under the GIL."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 

@@ -17,8 +17,6 @@ so every node that starts without data neither votes nor campaigns until one of 
 
 Until then, the node accepts and acknowledges entries as usual. A marker file preserves this state across restarts."""
 
-from __future__ import annotations
-
 import logging
 import math
 import re

@@ -11,8 +11,6 @@ leader, which would slow down all of them.
 Commits that completed only after the fallback are excluded from the average. Otherwise a follower with a slow disk and
 waiting clients would gradually make all writes as slow as its disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

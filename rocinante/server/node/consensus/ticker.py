@@ -4,8 +4,6 @@ The core reports how many of its upcoming ticks are idle, and the driver sleeps 
 these ticks before it processes the messages that arrived during the sleep. Otherwise the ticks would be counted as time
 since the latest leader contact."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import ceil

@@ -36,8 +36,6 @@ amount that its monotonic clock may have drifted since the previous command (`CL
 
 Performs no I/O; the clocks are injected. Thread-safe."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from typing import Final

@@ -1,7 +1,5 @@
 """Disables the drained backends whose deadline has passed. Runs on the leader's `backend-checks` thread."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 The leader finds expired items and proposes their removal like any other command, so that all replicas remove the same
 items. Everything in this module runs on the `housekeeping` thread."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import asdict

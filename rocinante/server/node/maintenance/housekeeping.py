@@ -6,8 +6,6 @@ Their removal goes through the log like any other command, so that all replicas 
 
 The tasks are independent: one that fails is retried in the next round, and the others still run."""
 
-from __future__ import annotations
-
 import logging
 import struct
 import threading

@@ -2,8 +2,6 @@
 
 A move needs no leader of its own. If this node stops, the balancers end the move (backends/evacuation/follower.py)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The event loop only follows the node's role and sets the timer. The count takes as long as there are changed records, so
 it runs on the `verdicts` thread. There is no timer while there is no status record."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

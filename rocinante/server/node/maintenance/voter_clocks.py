@@ -6,8 +6,6 @@ still includes the correct time.
 
 Performs no I/O; the clocks are injected. Thread-safe."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Runs work of unbounded size, so that neither the event loop nor the `housekeeping` thread waits for it."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

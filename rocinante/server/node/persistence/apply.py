@@ -4,8 +4,6 @@ The thread applies committed entries in log order, resolves the futures of this 
 events, and reports its progress to the driver. It also freezes the state for snapshots, which the `snapshot` thread
 writes, and restores the state from snapshots sent by the leader."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading
@@ -317,6 +315,6 @@ def _writes_few_keys(item: CommittedEntries) -> bool:
             for kind, _, _, _, body in command.unpack_commands(entry.data) if entry.kind is EntryKind.NORMAL else ():
                 if kind in _RANGE_KINDS:
                     check_write(parse_request(WRITE_REQUESTS[kind], body), footprint)
-    except (RocinanteError, command.CommandError):
+    except RocinanteError, command.CommandError:
         return False
     return not footprint.has_ranges and footprint.write_count <= _INLINE_WRITES_MAX

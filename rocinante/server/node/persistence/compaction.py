@@ -2,8 +2,6 @@
 
 Freeing half a gigabyte of memory in one step would block the driver for 20 to 50 ms."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rocinante.errors import Unavailable

@@ -9,8 +9,6 @@ A directory that an operator has set aside (`mv node1 node1.bad`) is never used 
 the name under which its node last used it (`DIRECTORY_NAME_FILE`), and a directory that was set aside no longer has
 that name."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterator
@@ -182,7 +180,7 @@ def _scan_node_directories(node: NodeConfig, base: Path) -> Iterator[_NodeDataDi
     for path in paths:
         try:
             identity = read_identity(path)
-        except (DataDirectoryError, StorageError):
+        except DataDirectoryError, StorageError:
             continue  # unreadable, so its owner is unknown
         if identity is not None and identity.node_id == node.id:
             yield _NodeDataDirectory(path, identity)

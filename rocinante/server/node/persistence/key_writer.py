@@ -9,8 +9,6 @@ only in memory, the thread only executes large deletions (`state/kv/lazy_delete.
 
 If disk space or file descriptors run out, the changes stay in memory. They are still durable in the log."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import weakref

@@ -3,8 +3,6 @@
 Raft needs only the member IDs. Names and addresses are stored in the context of membership changes and in the header of
 every snapshot. All nodes therefore know a member that was added later, even after a restart with an outdated YAML."""
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Callable, Iterable, Iterator

@@ -8,8 +8,6 @@ the most recent entries, which a slow follower may need.
 If a snapshot fails for lack of disk space or file descriptors, the log is kept, the node raises an alarm and continues
 to serve. It retries after `SNAPSHOT_RETRY_S`."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

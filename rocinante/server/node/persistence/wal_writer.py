@@ -7,8 +7,6 @@ last remaining voter could restart without knowing that the others were removed,
 Any disk failure terminates the process immediately with a log message and `EXIT_STORAGE`. The write is neither
 acknowledged nor retried."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The apply thread publishes events and is never blocked here. A slow watcher uses
 long as the history reaches back to its position. After that it receives an error and must restart from a snapshot,
 because a gap would leave it with stale values indefinitely."""
 
-from __future__ import annotations
-
 import threading
 from bisect import bisect_right
 from collections import deque

@@ -5,8 +5,6 @@ until they complete.
 handles messages first, so that a flood of proposals (`proposer.py`) cannot cost a leader its
 term."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -15,7 +13,7 @@ from dataclasses import dataclass, field
 from itertools import starmap
 from random import Random
 from threading import Condition, RLock
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from rocinante import error_fragments, limits
 from rocinante.config import ClusterConfig
@@ -34,8 +32,6 @@ from rocinante.state.command import (
     encode_framed_command,
 )
 
-T = TypeVar("T")
-
 _PENDING: Final = "PENDING"
 _FINISHED: Final = "FINISHED"
 _UNFINISHED_STATES: Final = (_PENDING, "RUNNING")
@@ -44,7 +40,7 @@ _LOCK: Final = RLock()
 """Lock shared by all promises. It is held only briefly, and one lock per promise would cost more."""
 
 
-class LightweightFuture(Future[T]):
+class LightweightFuture[T](Future[T]):
     """A lightweight `Future` for the outcome of a request, at a sixth of the cost. Threads rarely block on one, so its
     condition variable is created lazily by the first waiter."""
 

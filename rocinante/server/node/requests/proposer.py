@@ -9,8 +9,6 @@ cannot be proposed stays queued until its deadline. One that was proposed but no
 term changes, or when a forward appears to be lost. A command that opens a session is never retried; its client opens a
 new session instead."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence

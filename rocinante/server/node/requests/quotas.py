@@ -7,8 +7,6 @@ compaction.
 A follower stores every entry, and exits when its disk is full. The leader therefore enforces the disk reserve for
 itself and for the followers that its quorum needs."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from itertools import starmap
@@ -166,7 +164,7 @@ class QuotaManager:
             if kind != CommandKind.KV_TXN:
                 return kind not in _KINDS_NEEDING_SPACE
             return self._txn_only_deletes(rpc_pb2.TxnRequest.FromString(bytes(body)))
-        except (DecodeError, RocinanteError, command.CommandError):
+        except DecodeError, RocinanteError, command.CommandError:
             return False
 
     def _txn_only_deletes(self, txn: rpc_pb2.TxnRequest) -> bool:
@@ -194,7 +192,7 @@ class QuotaManager:
         try:
             origin, batch = decode_put(body)
             kind, count = peek_header(batch)
-        except (InvalidArgument, FlowError):
+        except InvalidArgument, FlowError:
             return ""  # invalid batch; the state machine reports the error
         options, state = self._admission.config.flows, self._state
         records, size = state.get_flow_usage()

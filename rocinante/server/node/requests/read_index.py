@@ -9,8 +9,6 @@ A read may use the response to any request that was first sent after the read ar
 context of its round, so that a late response to the first attempt still counts, and a response also completes all
 earlier rounds."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable

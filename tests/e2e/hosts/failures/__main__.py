@@ -5,8 +5,6 @@ either every node accepts a write and has all acknowledged data, or the last mes
 command that repairs it. From that state, a second run must complete the operation, and all nodes must recover from a
 reboot of all hosts."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

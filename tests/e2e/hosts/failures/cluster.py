@@ -1,7 +1,5 @@
 """Operator and client access to a single TLS-enabled datacenter in a lab."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The playbooks under test, each with its initial state, its arguments and a check of its result."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import dataclass, field

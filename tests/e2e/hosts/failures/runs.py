@@ -1,7 +1,5 @@
 """Runs `ansible-playbook` with the failure injection plugin and derives test cases from the recorded events."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

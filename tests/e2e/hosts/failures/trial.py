@@ -1,7 +1,5 @@
 """Runs failure injection cases and checks the state of the cluster after each failed run."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

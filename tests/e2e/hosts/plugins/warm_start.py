@@ -3,8 +3,6 @@
 Ansible forks a worker for each task and host. Every worker imports the filter and test plugins again, and every run
 rebuilds the module payloads. Neither depends on the playbook, so the code that runs on the hosts is unchanged."""
 
-from __future__ import annotations
-
 import gc
 import hashlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Clients of the echo servers that never block, so that one thread can drive all of them."""
 
-from __future__ import annotations
-
 import socket
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Runs the faults and the clients on one thread, and checks the invariants."""
 
-from __future__ import annotations
-
 import itertools
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """The faults and operator actions. Each returns a `Fault` that has not been injected yet."""
 
-from __future__ import annotations
-
 import json
 import signal
 import time

@@ -1,8 +1,6 @@
 """Derives what the manual promises for a flow from the outages and its paths. It never looks at the flow tables, so a
 copy that is missing without a cause is a failure."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 from typing import Final

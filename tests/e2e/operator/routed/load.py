@@ -1,7 +1,5 @@
 """Opens the short connections of the gateway benchmark through the lab, while the scenario checks its own clients."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tests.benchmarks.gateway_deployment import LOAD_SCRIPT, describe_load_services

@@ -1,7 +1,5 @@
 """Records which parts of the lab were out of order, and when."""
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Follows packets through the routers' tables."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """A client with a cookie jar, which can log in to `apps/index.php`."""
 
-from __future__ import annotations
-
 import secrets
 
 from tests.integration.agents.affinity.harness import Response, send

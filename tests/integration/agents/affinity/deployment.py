@@ -1,8 +1,6 @@
 """Runs the manual's deployment script, and then a drain with a deadline, against backends that lose their logins in a
 restart. Users come and go at every kind of proxy, and others hold WebSockets and event streams."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """Drains backends, and reads their sessions and connections from the cluster."""
 
-from __future__ import annotations
-
 from rocinante.flows import FlowRecord, session_flow
 from tests.support.polling import wait_until
 

@@ -1,7 +1,5 @@
 """Starts real proxies with the output of `rocinante proxy config`, in the sites that the manual shows."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Runs backends, affinity agents, and real proxies on the loopback interface."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

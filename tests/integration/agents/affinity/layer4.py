@@ -1,7 +1,5 @@
 """TCP and UDP backends and clients, and real proxies with the generated configurations for them."""
 
-from __future__ import annotations
-
 import re
 import socket
 import threading

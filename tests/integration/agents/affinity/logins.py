@@ -1,7 +1,5 @@
 """Runs real applications behind real proxies, with users who keep browsing while the test causes faults."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import subprocess

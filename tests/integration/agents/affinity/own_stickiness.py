@@ -1,7 +1,5 @@
 """Starts proxies that keep sessions by a method of their own, optionally with the handover file."""
 
-from __future__ import annotations
-
 import json
 import re
 

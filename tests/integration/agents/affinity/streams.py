@@ -1,7 +1,5 @@
 """A user who holds a WebSocket or an event stream of `apps/shop.py`, and sends no request in the meantime."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import Executor
@@ -48,7 +46,7 @@ class Stream:
         async with aiohttp.ClientSession(headers=self.user.headers, timeout=timeout) as http:
             try:
                 return await (self._use_websocket if self.kind == "websocket" else self._read_events)(http, url)
-            except (aiohttp.ClientError, ConnectionError):
+            except aiohttp.ClientError, ConnectionError:
                 if not self._is_open:
                     raise
                 return False

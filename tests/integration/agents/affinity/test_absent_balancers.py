@@ -1,7 +1,5 @@
 """Tests how a drain treats balancers, nodes and datacenters that are absent, with real processes."""
 
-from __future__ import annotations
-
 import socket
 import time
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Tests the affinity agent as a process: its operations, reloads, outages and reports."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Tests that real agents spread new sessions by the cluster's counts."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests what is particular to the configurations of Caddy and Envoy."""
 
-from __future__ import annotations
-
 import gzip
 import http.client
 import socket

@@ -1,7 +1,5 @@
 """Tests that open connections delay a drain and keep their sessions alive, with real proxies and the real kernel."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Tests with real agents that sessions stay on their backend without evidence of its failure, and move with it."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that real proxies with the generated configurations treat requests as they would without the agent."""
 
-from __future__ import annotations
-
 import http.client
 import re
 import socket

@@ -1,7 +1,5 @@
 """Tests TCP and UDP services behind real nginx and Envoy, with generated configurations, and behind HAProxy."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Tests that applications end their sessions and drain themselves, with real agents and proxies."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.client import Client

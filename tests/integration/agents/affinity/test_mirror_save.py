@@ -1,7 +1,5 @@
 """Tests what happens while an agent saves a newly loaded mirror. The tests hold that save after its first records."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import closing
 from itertools import islice

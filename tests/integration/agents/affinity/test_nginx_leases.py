@@ -3,8 +3,6 @@
 A real lease can end while a test stalls. Most tests therefore sign one that lasts for an hour, and that names another
 backend than the session's, so that the response shows whether nginx has used it."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Tests nginx's relay between a scripted agent and scripted backends, which control every byte and its timing."""
 
-from __future__ import annotations
-
 import json
 import queue
 import select

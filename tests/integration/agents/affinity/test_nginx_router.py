@@ -1,7 +1,5 @@
 """Tests that nginx's internal router changes nothing between a site and its backends, except for the cookie."""
 
-from __future__ import annotations
-
 import re
 import socket
 

@@ -1,7 +1,5 @@
 """Tests that only the proxy's users delay a drain, or count as load."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the manual's narrow permissions with real agents, HAProxy, a Python balancer and the deployment script."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Runs backends that speak TLS, HTTP/2 and gRPC behind all three proxies, and proxies whose files are stale."""
 
-from __future__ import annotations
-
 import queue
 import ssl
 

@@ -1,7 +1,5 @@
 """Tests configurations written by hand, and the manual's recipes, with real nginx, Envoy and Caddy."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor

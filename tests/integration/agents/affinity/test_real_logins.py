@@ -4,8 +4,6 @@ nginx and Envoy run in dc1, and Caddy in dc2. Each has its own agent. The agents
 cannot agree by hashing. Envoy's agent has no mirror. For the deployment, each datacenter also has an HAProxy, and
 users hold WebSockets and event streams (deployment.py). `make logins` runs this test."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests cookies, HTTP health checks and host names, with an agent in the test's process."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

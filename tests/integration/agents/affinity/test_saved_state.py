@@ -1,7 +1,5 @@
 """Tests restarts of the agent with its state directory."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Tests drains and shared health checks with real agents, HAProxy and the command."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

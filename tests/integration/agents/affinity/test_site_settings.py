@@ -1,7 +1,5 @@
 """Tests that the settings of an nginx site keep their effect with the router."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 

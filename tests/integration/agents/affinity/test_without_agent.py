@@ -1,7 +1,5 @@
 """Tests that a site keeps its users without the agent, and that it can move in and out."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

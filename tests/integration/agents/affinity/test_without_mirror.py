@@ -1,7 +1,5 @@
 """Tests services with `mirror: false`."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor

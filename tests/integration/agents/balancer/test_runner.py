@@ -1,7 +1,5 @@
 """Tests kernel balancers with a real cluster, real checks and a data plane in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

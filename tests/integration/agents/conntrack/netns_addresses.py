@@ -1,8 +1,6 @@
 """Tests of `AddressMonitor` with several kinds of interface addresses. `test_kernel.py` runs them in a network
 namespace."""
 
-from __future__ import annotations
-
 import select
 import subprocess
 import time

@@ -3,8 +3,6 @@
 The node and the agent run in this process, so that tests can read the agent's metrics. Timeouts are shorter than in
 production."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,8 +1,6 @@
 """Tests of reading and installing conntrack extensions (helpers, labels, sequence adjustments, timeout policies).
 `test_kernel.py` runs them in a network namespace."""
 
-from __future__ import annotations
-
 import errno
 import subprocess
 from collections.abc import Iterator

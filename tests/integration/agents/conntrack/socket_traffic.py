@@ -1,7 +1,5 @@
 """Clients and backends in the gateway lab, whose sockets all belong to the test's own thread."""
 
-from __future__ import annotations
-
 import select
 import socket
 from typing import Final, NamedTuple

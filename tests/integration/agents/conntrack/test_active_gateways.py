@@ -3,8 +3,6 @@
 No connection breaks when one gateway fails, or two at the same time. A returning gateway gets the virtual address only
 after it has the flows of the others."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

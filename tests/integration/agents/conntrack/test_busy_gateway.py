@@ -1,7 +1,5 @@
 """Tests a running agent with a real kernel: lost events, closed entries, and `--sync-delay`."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import closing, contextmanager

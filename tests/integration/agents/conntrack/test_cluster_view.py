@@ -1,8 +1,6 @@
 """Tests of gateway groups that share a cluster: each group sees only its own flows, mapped to its kernel's conntrack
 zone."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing

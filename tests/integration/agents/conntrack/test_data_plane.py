@@ -1,7 +1,5 @@
 """Tests of the gateway's data plane with real packets, nftables and conntrack, and no other rules on the gateway."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import time

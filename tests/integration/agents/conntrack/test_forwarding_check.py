@@ -1,7 +1,5 @@
 """Tests with real packets and firewalls which drops count as a fault of the gateway."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import closing

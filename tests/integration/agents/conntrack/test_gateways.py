@@ -1,8 +1,6 @@
 """Tests with unmodified Linux gateways in network namespaces: a client's connections survive the failure of their
 gateway."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

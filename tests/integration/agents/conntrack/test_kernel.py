@@ -1,7 +1,5 @@
 """Runs the `netns_*.py` tests against a real conntrack table, in a network namespace between a client and a server."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

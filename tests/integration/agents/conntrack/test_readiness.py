@@ -1,7 +1,5 @@
 """Tests (`make gateways`) with keepalived: readiness decides only which gateway may take over."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

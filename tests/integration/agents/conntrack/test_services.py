@@ -1,7 +1,5 @@
 """Tests of `rocinante agent conntrack --services` with a real node and two gateways."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

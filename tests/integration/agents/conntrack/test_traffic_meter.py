@@ -1,7 +1,5 @@
 """Tests the gateway's traffic meter with the real kernel, on the loopback interface of a namespace."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """Fixtures for the HAProxy agent tests."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """An in-memory cluster backend for the HAProxy agent, with fault injection."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Sequence

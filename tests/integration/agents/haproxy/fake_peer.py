@@ -1,7 +1,5 @@
 """A scriptable fake HAProxy peer that gives tests byte-level control of the peers protocol."""
 
-from __future__ import annotations
-
 import socket
 from types import TracebackType
 from typing import Final, Self

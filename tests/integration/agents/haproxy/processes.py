@@ -1,7 +1,5 @@
 """Test harness that runs real HAProxy processes, the agent, and backend servers on the loopback interface."""
 
-from __future__ import annotations
-
 import http.client
 import io
 import logging

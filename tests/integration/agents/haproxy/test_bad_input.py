@@ -1,7 +1,5 @@
 """Tests that invalid handshakes, malformed frames and stalled peers affect only their own connection."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

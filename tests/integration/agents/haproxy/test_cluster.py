@@ -1,7 +1,5 @@
 """Tests of the HAProxy agent with real cluster nodes, including process failures."""
 
-from __future__ import annotations
-
 import itertools
 import signal
 import subprocess

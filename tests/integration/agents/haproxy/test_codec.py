@@ -1,8 +1,6 @@
 """Tests of the peers protocol codec with captured and generated messages, and of the conversion from the cluster
 client's changes to the agent's."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import suppress

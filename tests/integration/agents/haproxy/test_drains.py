@@ -1,7 +1,5 @@
 """Tests drains and long connections with real HAProxy processes and agents."""
 
-from __future__ import annotations
-
 import csv
 import socket
 import socketserver

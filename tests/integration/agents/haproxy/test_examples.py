@@ -1,7 +1,5 @@
 """Runs the manual's tables for bans, rate limits and stickiness with a real HAProxy, agent and node."""
 
-from __future__ import annotations
-
 import http.client
 import re
 import time

@@ -1,7 +1,5 @@
 """Runs the output of `rocinante proxy config haproxy` in the manual's site, with real agents and nodes."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

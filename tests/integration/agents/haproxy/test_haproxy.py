@@ -1,7 +1,5 @@
 """Tests in which real HAProxy processes share stick tables through the agent."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import threading

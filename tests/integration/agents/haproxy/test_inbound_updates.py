@@ -1,7 +1,5 @@
 """Tests that updates pushed by HAProxy are written to the cluster and acknowledged only after they are committed."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import Future
 

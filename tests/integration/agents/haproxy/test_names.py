@@ -1,7 +1,5 @@
 """Tests of peer names: mismatches, duplicates, and how agents identify a HAProxy."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from types import SimpleNamespace

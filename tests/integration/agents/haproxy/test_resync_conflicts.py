@@ -1,8 +1,6 @@
 """Tests that an unsynchronized HAProxy does not overwrite the cluster's entries, and that the agent infers from a
 HAProxy's entries whether it is synchronized."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import pytest

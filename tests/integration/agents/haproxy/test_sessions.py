@@ -1,8 +1,6 @@
 """Tests of the updates and resync requests that the agent sends on a peer connection, and that entries cleared in the
 cluster are removed from HAProxy and do not reappear."""
 
-from __future__ import annotations
-
 import struct
 from itertools import count
 

@@ -3,8 +3,6 @@
 Under systemd and in containers, HAProxy starts once the agent has loaded the cluster's tables. When a server is
 drained, the load balancers drop the clients that were pinned to it, and no other client moves."""
 
-from __future__ import annotations
-
 import io
 import socket
 import threading

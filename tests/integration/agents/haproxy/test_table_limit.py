@@ -1,8 +1,6 @@
 """Tests of the workaround for a HAProxy that has more tables than it scans in one pass and therefore fails to push some
 changes."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

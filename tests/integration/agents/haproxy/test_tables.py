@@ -1,8 +1,6 @@
 """Tests of the agent's table replicas (change tracking, expiry and reloads) and of the tables that sum each key's
 entries across load balancers."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.haproxy.constants import EXPIRED_MARK_MS, TABLE_IDLE_TIMEOUT_MS

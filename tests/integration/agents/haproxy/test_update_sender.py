@@ -1,8 +1,6 @@
 """Tests of the updates that the agent sends to HAProxy, including uncommitted entries. If a HAProxy's write is
 concurrent with an update sent to it, it must receive the final entry."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

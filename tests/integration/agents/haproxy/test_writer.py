@@ -1,7 +1,5 @@
 """Tests of the stick table writer: batching, clear stamps, lost responses, and attribution of changes to peers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from concurrent.futures import Future

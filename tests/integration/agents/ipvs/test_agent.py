@@ -1,7 +1,5 @@
 """The IPVS agent with real sockets and nodes, and a model of the kernel."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

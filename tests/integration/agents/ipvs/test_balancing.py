@@ -1,7 +1,5 @@
 """`rocinante agent ipvs --services` with a real node, and models of the kernel and of keepalived."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

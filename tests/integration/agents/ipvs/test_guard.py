@@ -1,7 +1,5 @@
 """Tests `rocinante agent ipvs guard` with the real firewall."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.tools.netns.network import NamespaceNetwork

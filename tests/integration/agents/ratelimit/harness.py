@@ -1,7 +1,5 @@
 """Test harness that runs the rate limit agent and nginx and sends HTTP requests to them."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import re

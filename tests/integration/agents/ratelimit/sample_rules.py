@@ -1,7 +1,5 @@
 """A sample rule file for the rate limit agent."""
 
-from __future__ import annotations
-
 SHOP_RULES = """
 domain: shop
 descriptors:

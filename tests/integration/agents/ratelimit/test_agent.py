@@ -1,7 +1,5 @@
 """End-to-end tests of the rate limit agent with a real cluster, Envoy and nginx."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

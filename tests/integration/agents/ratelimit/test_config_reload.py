@@ -1,8 +1,6 @@
 """Tests that limit files loaded in a subprocess yield the same rules, and that the decision thread gets real-time
 priority where the system allows it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,8 +1,6 @@
 """Tests of an HTTP/1 connection to the rate limit agent: requests are handled in order, and only as fast as the client
 reads."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Tests of the nginx configuration in docs/limits.md on sites with access rules, using a real nginx."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of limit files in envoyproxy/ratelimit format: descriptor matching, error messages and change detection."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,8 +1,6 @@
 """Tests that credentials used as rate limit keys are neither stored nor displayed, and that their counters can still be
 cleared."""
 
-from __future__ import annotations
-
 import json
 import urllib.error
 import urllib.parse

@@ -1,8 +1,6 @@
 """Tests of the rate limit service's gRPC and HTTP responses, over real connections and with the counters of a single
 process."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

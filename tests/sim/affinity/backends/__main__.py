@@ -1,7 +1,5 @@
 """`python -m tests.sim.affinity.backends`: runs the backend scenario, with the options of `tests/sim/runner.py`."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 

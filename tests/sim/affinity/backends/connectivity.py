@@ -1,7 +1,5 @@
 """Samples the state of the world, and derives what each host must know by now."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from typing import Final

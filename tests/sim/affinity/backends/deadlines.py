@@ -1,7 +1,5 @@
 """Checks what the datacenters show of a drain that has a deadline."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

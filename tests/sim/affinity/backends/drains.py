@@ -1,7 +1,5 @@
 """Checks that "safe to stop" is true, and that every drain ends."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

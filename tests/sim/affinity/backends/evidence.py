@@ -1,7 +1,5 @@
 """Decides from the history of the world whether a session may leave its backend."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from typing import Final

@@ -1,7 +1,5 @@
 """The faults and operator actions of the random scenario. Each is a coroutine that ends when the world is repaired."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
@@ -104,7 +102,9 @@ class Faults:
             self._world.note("common failure", servers)
             outage_s = self._rng.choice((6.0, 10.0, 20.0, 65.0))
             durations_s = [outage_s, *(outage_s + self._rng.uniform(3.0, 20.0) for _ in servers[1:])]
-            await asyncio.gather(*map(self._fail, servers, [Condition.UNHEALTHY] * len(servers), durations_s))
+            await asyncio.gather(
+                *map(self._fail, servers, [Condition.UNHEALTHY] * len(servers), durations_s, strict=False)
+            )
 
     async def block_backends(self) -> None:
         host = self._host

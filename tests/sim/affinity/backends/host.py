@@ -1,7 +1,5 @@
 """A proxy host: its services.yaml, the process of its agent, and what that process has been shown of the world."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import shutil

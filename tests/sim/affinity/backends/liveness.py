@@ -1,7 +1,5 @@
 """Checks that the agents do act, so that one that never moves a session or avoids a backend cannot pass."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Final
 

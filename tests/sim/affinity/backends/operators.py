@@ -1,7 +1,5 @@
 """An operator who drains, disables and enables one backend through `client.backends`, and a hook that only waits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -70,7 +68,7 @@ class Operator:
         while True:
             try:
                 await run_in_greenlet(change, address, state)
-            except (Unavailable, OutcomeUnknown):
+            except Unavailable, OutcomeUnknown:
                 await asyncio.sleep(_POLL_INTERVAL_S)
             except (FailedPrecondition, NotFound) as error:
                 self._world.note("state refused", error.message)

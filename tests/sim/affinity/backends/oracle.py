@@ -1,7 +1,5 @@
 """Checks each of the agents' decisions against the history of the world. It never reads an agent's state."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.sim.affinity.backends.connectivity import Connectivity, get_source

@@ -1,7 +1,5 @@
 """Records when a condition of the simulated world was true."""
 
-from __future__ import annotations
-
 import math
 
 

@@ -1,7 +1,5 @@
 """The topology of one run, and the settings of its service."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from random import Random

@@ -3,8 +3,6 @@
 Only its edges are replaced: clocks, threads, randomness, the host's name, the connections to the nodes, the listening
 sockets, the socket table, DNS lookups and the health check. Its file and its state directory are real."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """The random scenario: a few overlapping faults while users come and go."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The situation of a scripted test."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final

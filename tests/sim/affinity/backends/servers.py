@@ -1,7 +1,5 @@
 """The application's servers, and the DNS names that list them."""
 
-from __future__ import annotations
-
 import socket
 from collections import defaultdict
 from dataclasses import dataclass

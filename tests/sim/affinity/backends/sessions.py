@@ -1,7 +1,5 @@
 """What the oracles remember of a user's session."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

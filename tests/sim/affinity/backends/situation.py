@@ -1,7 +1,5 @@
 """A world with running agents, its users and its oracle. Random scenarios and scripted tests both build on it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

@@ -1,7 +1,5 @@
 """A proxy's connections to the backends. They belong to the host, so they outlive its agent."""
 
-from __future__ import annotations
-
 import errno
 import math
 import socket

@@ -1,7 +1,5 @@
 """Runs a few backend scenarios. `make simulate` runs more."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.affinity.backends.oracle import AFTER_CONNECTION, UNCHECKED_REQUESTS

@@ -1,7 +1,5 @@
 """Scripts the drains that are too long or too rare for the random scenario."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Scripts what happens while a proxy routes a session without calling its agent."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Scripts single events that once took users off healthy backends. The oracle checks every request here, too."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import ExitStack

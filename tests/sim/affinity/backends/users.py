@@ -1,7 +1,5 @@
 """Users who log in, send requests and hold connections, and the part of a proxy that asks the agent and retries."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Mapping

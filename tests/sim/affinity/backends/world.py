@@ -1,7 +1,5 @@
 """The datacenters, proxy hosts, servers and DNS of one run, and the loop on which users and operators act."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager

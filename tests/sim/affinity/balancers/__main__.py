@@ -1,7 +1,5 @@
 """`python -m tests.sim.affinity.balancers`: runs the fleet scenario, with the options of `tests/sim/runner.py`."""
 
-from __future__ import annotations
-
 import sys
 
 from tests.sim.affinity.balancers.scenario import run

@@ -1,7 +1,5 @@
 """What can happen to a host. Each change checks that a drain neither ends early nor hangs."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """One host for each kind of balancer. The agent is real, and its proxy or kernel is a model that outlives it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

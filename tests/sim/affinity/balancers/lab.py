@@ -1,7 +1,5 @@
 """Three servers in one or two datacenters, whose balancers a script adds, and the operator who drains them."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The random scenario: a fleet of mixed balancers with two services, which changes twice."""
 
-from __future__ import annotations
-
 from tests.sim.affinity.balancers.changes import CHANGES, Change
 from tests.sim.affinity.balancers.hosts import KINDS, SERVICES
 from tests.sim.affinity.balancers.lab import Lab

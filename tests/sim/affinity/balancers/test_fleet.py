@@ -1,7 +1,5 @@
 """Runs each change of the fleet with each kind of balancer."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.affinity.balancers.changes import CHANGES, Change

@@ -1,7 +1,5 @@
 """The users of a healthy server stay on it while other hosts cannot reach it, and after these have reconnected."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """One table of situations, whose results must be the same for every kind of balancer. The servers are A, B and C."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ tests.sim.conntrack.kernel`.
 Runs the scripts in `scripts/`, then scripts generated from seeds. `--write` records the output of this host's kernel in
 the script files. The exit status is 1 if the kernels differ."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -1,8 +1,6 @@
 """A classic BPF interpreter for netlink socket filters (linux/filter.h). Supports only the instructions that the agent
 uses."""
 
-from __future__ import annotations
-
 import struct
 from functools import cache
 from typing import Final

@@ -1,7 +1,5 @@
 """Formats ctnetlink messages as text, in the same way for a real and a simulated kernel. Performs no I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.sim.conntrack.kernel import messages

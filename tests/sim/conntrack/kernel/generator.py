@@ -1,7 +1,5 @@
 """Generates random scripts for `runner.py` from a seed, in which some packets use another gateway. Performs no I/O."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

@@ -2,8 +2,6 @@
 
 It shares no code with the agent, because the agent's encoding and parsing are under test."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from functools import lru_cache

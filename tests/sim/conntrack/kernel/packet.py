@@ -1,7 +1,5 @@
 """The packet fields that connection tracking uses, and their IPv4 encoding for a real kernel."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

@@ -2,8 +2,6 @@
 
 By the time `write` to one device returns, the packet has either left through the other device or been dropped."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

@@ -1,7 +1,5 @@
 """Handles ctnetlink requests in the simulated kernel: looks up, creates, updates and deletes entries."""
 
-from __future__ import annotations
-
 import errno
 from typing import Final
 

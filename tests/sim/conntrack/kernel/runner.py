@@ -15,8 +15,6 @@ the same format for both kernels.
     table                            prints all entries
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Callable, Iterable

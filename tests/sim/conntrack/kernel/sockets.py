@@ -1,7 +1,5 @@
 """Netlink sockets of the simulated kernel. `NetlinkSubsystem.open` implements the agent's `NetlinkSocketFactory`."""
 
-from __future__ import annotations
-
 import errno
 from collections import deque
 from collections.abc import Callable

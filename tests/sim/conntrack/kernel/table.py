@@ -5,8 +5,6 @@ The firewall is the one in docs/conntrack.md: connections start on the inside (`
 `snat_address`, and packets that belong to no connection are dropped. `test_model.py` compares the model with a real
 kernel."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntFlag

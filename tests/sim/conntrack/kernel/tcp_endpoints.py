@@ -3,8 +3,6 @@
 Each endpoint has at most one segment in flight, which is retransmitted until it is acknowledged. A UDP datagram is
 acknowledged by an empty datagram."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from .packet import ACK, FIN, RST, SYN, TCP, ConntrackTuple, Packet

@@ -2,8 +2,6 @@
 
 `test_model.py` compares it with a real kernel."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final

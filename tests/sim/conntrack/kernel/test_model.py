@@ -1,8 +1,6 @@
 """Compares the simulated kernel with the recorded output of a real kernel and, when run as root, with this host's
 kernel."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

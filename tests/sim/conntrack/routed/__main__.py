@@ -1,7 +1,5 @@
 """Runs the routed simulation: `python -m tests.sim.conntrack.routed`. See `tests/sim/runner.py` for the options."""
 
-from __future__ import annotations
-
 import sys
 
 from tests.sim.runner import main

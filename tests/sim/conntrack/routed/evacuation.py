@@ -1,7 +1,5 @@
 """Runs the routed simulation with evacuations among its faults: `python -m tests.sim.conntrack.routed.evacuation`."""
 
-from __future__ import annotations
-
 import sys
 from typing import Final
 

@@ -3,8 +3,6 @@
 An operator in each datacenter polls for every gateway and every datacenter. Whenever the command would succeed, the
 flows are traced through the routes and kernels of the other gateways. The run itself is not changed."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -134,7 +132,7 @@ class FailoverOracle:
 
     def _find_outage(self, stopped: Sequence[RoutedGateway]) -> str:
         with self._without(stopped):
-            return next(filter(None, map(self._trace_new_flow, CLIENTS[:4], range(4))), "")
+            return next(filter(None, map(self._trace_new_flow, CLIENTS[:4], range(4), strict=False)), "")
 
     @contextmanager
     def _without(self, stopped: Sequence[RoutedGateway]) -> Iterator[None]:

@@ -1,7 +1,5 @@
 """Injects overlapping faults and operator actions at random."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import permutations

@@ -3,8 +3,6 @@
 The kernel follows the plan and the return paths from which `ruleset.py` would render the rules. Its own firewall is the
 one in docs/tcp-udp.md."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import cache

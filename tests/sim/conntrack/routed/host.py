@@ -1,7 +1,5 @@
 """A routed gateway: its kernel, its files, and the processes of the real agent and announcer."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections import defaultdict

@@ -3,8 +3,6 @@
 The checker knows which gateways *owe* a flow, and so must forward its packets. It derives that from the faults and the
 packets, and queries only an agent's readiness."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field

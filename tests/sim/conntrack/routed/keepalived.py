@@ -1,7 +1,5 @@
 """A VRRP pair with the scripts and priorities of docs/conntrack.md."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Clusters with links that can fail. The comments name the rules of docs/internals/links.md."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 from typing import Final, NamedTuple

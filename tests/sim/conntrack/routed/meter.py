@@ -1,7 +1,5 @@
 """The table with which a gateway measures its traffic during a move. The agent's real meter reads its sets."""
 
-from __future__ import annotations
-
 import struct
 from collections import defaultdict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Runs evacuations, returns and drills as the nodes do, and checks them. The README states the invariants."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 from math import inf

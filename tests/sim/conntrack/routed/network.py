@@ -4,8 +4,6 @@ A router prefers the longest prefix, then the shortest AS path, and spreads flow
 of a route's metric adds three hops (docs/examples/bird.conf), and the WAN adds one. The clients' provider chooses among
 the datacenters in the same way, and breaks ties by `Network.preference`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """The topology and the settings of a run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum
 from random import Random

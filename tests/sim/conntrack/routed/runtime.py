@@ -2,8 +2,6 @@
 
 The edges are global names of their modules, which are replaced during a run."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -16,7 +14,7 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import pytest
 from greenlet import getcurrent
@@ -35,7 +33,6 @@ from tests.sim.scheduler import EPOCH_NS, Scheduler, current_host
 from .firewall import FakeFilteredTable, FakeNftables, FakeRawSocket, Rules
 from .status import FakeListingStore, FakeStatusMirror
 
-T = TypeVar("T")
 _PATCHED_MODULES: Final = (
     *(f"rocinante.agents.{name}" for name in ("balancer.", "gateway.", "instance", "services.")),
     *(f"rocinante.client.{name}" for name in ("backends.", "shared_loop", "affinity.reporter")),
@@ -153,12 +150,12 @@ class _FixedServiceFile:
         """The file never changes."""
 
 
-async def _call_directly(function: Callable[[], T]) -> T:
+async def _call_directly[T](function: Callable[[], T]) -> T:
     return function()
 
 
 def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
-    def on_host(function: Callable[..., T]) -> Callable[..., T]:
+    def on_host[T](function: Callable[..., T]) -> Callable[..., T]:
         return lambda *arguments: function(current_host().host, *arguments)
 
     return {

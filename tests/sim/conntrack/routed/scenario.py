@@ -1,7 +1,5 @@
 """Generates and runs one routed scenario from a seed."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Helpers for scripted scenarios."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -2,8 +2,6 @@
 
 The leader's index and vote counting, and the agent's follower and publisher, are the real code."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Scripted uses of `failover status` in the two datacenters of the manual."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Scripted faults in the two datacenters of the manual. The invariants are checked throughout."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import permutations

@@ -1,7 +1,5 @@
 """The clients' flows, their endpoints, and the way of each packet through a gateway."""
 
-from __future__ import annotations
-
 from enum import Enum
 from functools import partial
 from math import inf

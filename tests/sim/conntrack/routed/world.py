@@ -1,7 +1,5 @@
 """Builds the datacenters of a plan, and keeps their state in step with the faults that are active."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Encodes and parses messages of the peers protocol as HAProxy does (src/peers.c)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

@@ -1,8 +1,6 @@
 """A model of one peer of HAProxy (`struct peer` in src/peers.c): its connection, its incoming messages, and the updates
 sent to it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache

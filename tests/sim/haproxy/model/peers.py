@@ -1,7 +1,5 @@
 """A model of HAProxy's `peers` section (src/peers.c): reconnects, heartbeats, and the resync state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final, Protocol

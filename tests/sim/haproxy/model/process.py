@@ -1,7 +1,5 @@
 """A model of one HAProxy process: its stick tables, its peers, and the effects of requests on them (src/stream.c)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 Entries are ordered by update ID. A locally changed entry gets the next ID. An entry learned from a peer gets an ID half
 the range away, so that it is sent only in a full resync."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The differences between HAProxy versions that are visible in the peers protocol."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Drives a `BackendPool` in virtual time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Drives a `RequestRouter` in virtual time, with a cookie jar as its client."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from unittest import mock

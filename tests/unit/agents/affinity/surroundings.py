@@ -1,7 +1,5 @@
 """Replaces the cluster and the backends of a `BackendMonitor`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import asynccontextmanager
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests how new sessions are spread over the backends, at one agent and in a fleet whose counts are delayed."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

@@ -1,7 +1,5 @@
 """Tests that the result of a slow check never overrides what is known to be newer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

@@ -1,7 +1,5 @@
 """Tests the services file and the options of the affinity agent."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

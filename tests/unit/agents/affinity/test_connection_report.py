@@ -1,7 +1,5 @@
 """Tests which connections an affinity agent reports, and when it reports that it cannot know them."""
 
-from __future__ import annotations
-
 import math
 
 from rocinante.backends.connection_report import FOREIGN_PROXY, CallerHistory, ConnectionReport

@@ -1,7 +1,5 @@
 """Tests the check of cookie settings."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests what the agent does for a proxy that can serve without it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

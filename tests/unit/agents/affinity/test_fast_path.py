@@ -1,7 +1,5 @@
 """Tests that the fast path reads a request as the general parser does, or declines it."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

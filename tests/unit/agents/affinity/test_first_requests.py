@@ -1,7 +1,5 @@
 """Tests that a client's parallel first requests reach one backend, and that different users are still spread."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.affinity import constants

@@ -1,7 +1,5 @@
 """Tests when failed checks move sessions, and which backends get new ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.backends.pool import CheckKind

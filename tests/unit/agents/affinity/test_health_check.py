@@ -1,7 +1,5 @@
 """Tests single checks against sockets on the loopback interface, also from an event loop that is late."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

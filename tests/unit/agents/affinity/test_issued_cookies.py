@@ -1,7 +1,5 @@
 """Tests which cookie is a request's key, and which cookie its response sets."""
 
-from __future__ import annotations
-
 import struct
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from hashlib import blake2s

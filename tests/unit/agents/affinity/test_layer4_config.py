@@ -1,7 +1,5 @@
 """Tests the settings of TCP and UDP services."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the rules for proxies of TCP and UDP services: their files, their connections, and when their clients move."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """Tests how long leases last, and what waits for them."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents import constants as agent_constants

@@ -1,7 +1,5 @@
 """Tests which responses end a learned session."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests when a backend that leaves the file, DNS or the cluster's listings loses its sessions."""
 
-from __future__ import annotations
-
 from rocinante.backends.settings import BackendConfig, Removal
 from tests.unit.agents.affinity.pools import DOWN, NAME, SUSPECT, TTL_S, A, B, C, Host
 

@@ -1,7 +1,5 @@
 """Tests what a `BackendMonitor` checks, saves and reports, with the cluster and the backends replaced."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

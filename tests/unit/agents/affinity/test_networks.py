@@ -1,7 +1,5 @@
 """Tests the `networks` of a service, outside of which its agent uses no backend of another host."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest import mock
 

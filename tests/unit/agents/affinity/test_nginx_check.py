@@ -1,7 +1,5 @@
 """Tests `proxy check --nginx`."""
 
-from __future__ import annotations
-
 from io import BytesIO
 
 import pytest

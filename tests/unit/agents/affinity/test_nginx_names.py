@@ -1,7 +1,5 @@
 """Tests that the names and listeners in an nginx configuration identify one service."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the health checks for TLS, HTTP/2 and gRPC against real servers, and their identity among the agents."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

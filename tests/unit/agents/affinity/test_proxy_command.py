@@ -1,7 +1,5 @@
 """Tests `rocinante proxy config` and `rocinante proxy check`."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

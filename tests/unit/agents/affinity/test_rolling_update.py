@@ -1,7 +1,5 @@
 """Tests a pool whose addresses leave DNS before their processes stop, and are then reused, as in Kubernetes."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.backends.policy import find_out_of_service

@@ -1,7 +1,5 @@
 """Tests the backends that ask for a drain with the status of their health endpoint."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from rocinante.backends.policy import find_out_of_service

@@ -1,7 +1,5 @@
 """Tests when an agent uses its mirror's session counts, and how often one without a mirror polls them."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

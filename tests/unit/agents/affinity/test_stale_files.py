@@ -1,7 +1,5 @@
 """Tests how the agent notices generated files that do not match a service, in virtual time."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the checks of UDP backends."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import asynccontextmanager, closing

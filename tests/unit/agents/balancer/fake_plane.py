@@ -1,7 +1,5 @@
 """A data plane in memory."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from rocinante.agents.balancer.data_plane import DataPlaneError

@@ -1,7 +1,5 @@
 """Tests that a fault of one address family leaves the other one served."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.balancer.fault_file import FaultFile

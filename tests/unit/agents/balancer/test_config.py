@@ -1,7 +1,5 @@
 """Tests which services a kernel balancer accepts."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.balancer.config import load_balanced_services

@@ -1,7 +1,5 @@
 """Tests the routes and files of evacuated gateways and directors, and the traffic that a director measures."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from rocinante.agents.balancer.metrics import BalancingMetrics

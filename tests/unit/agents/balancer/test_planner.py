@@ -1,7 +1,5 @@
 """Tests which backends get new flows, and whose flows end."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

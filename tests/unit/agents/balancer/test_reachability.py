@@ -1,7 +1,5 @@
 """Tests when a host has lost its path to the backends. The time is virtual."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.balancer.reachability import DISPUTED, ISOLATED, ReachabilityMonitor

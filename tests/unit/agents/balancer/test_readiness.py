@@ -1,7 +1,5 @@
 """Tests what a gateway reports about its ability to take over."""
 
-from __future__ import annotations
-
 import socket
 from dataclasses import replace
 

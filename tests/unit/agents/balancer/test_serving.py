@@ -1,7 +1,5 @@
 """Tests the one decision whether a host can serve, and what keepalived and the router see of it."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests when a kernel balancer applies, cuts and counts, and what it reports meanwhile. The time is virtual."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """A fake gateway and a fake kernel for the unit tests of the conntrack agent."""
 
-from __future__ import annotations
-
 import errno
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Tests the backend in the records of gateways."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of converting and merging flow records with and without conntrack extensions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

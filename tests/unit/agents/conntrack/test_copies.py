@@ -1,7 +1,5 @@
 """Tests how a gateway merges the records of others into its flows, and keeps their entries alive."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.conntrack.entry import ConntrackStatus

@@ -1,7 +1,5 @@
 """Tests that skipping the closed entries of a dump loses nothing else."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

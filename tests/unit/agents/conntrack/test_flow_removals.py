@@ -1,7 +1,5 @@
 """Tests what the removal of an entry, or another gateway's cut, does to a flow and its record."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.conntrack.entry import NO_STATE

@@ -1,7 +1,5 @@
 """Tests the lookups that find the sequence number adjustments of NAT helpers."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `FlowInstaller`: takeovers with a full conntrack table, conflicting entries and outdated entries."""
 
-from __future__ import annotations
-
 import errno
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Tests that each request rejected by a kernel without some feature produces a specific, actionable warning."""
 
-from __future__ import annotations
-
 import errno
 import struct
 

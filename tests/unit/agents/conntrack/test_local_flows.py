@@ -1,7 +1,5 @@
 """Tests of `LocalFlows`: which of the kernel's connections the agent writes to the cluster, and when."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,8 +1,6 @@
 """Tests of encoding and decoding netlink messages about conntrack entries and interface addresses (linux/if_addr.h),
 and of detecting an incomplete table dump. Missing entries count as deleted only after a complete dump."""
 
-from __future__ import annotations
-
 import errno
 import struct
 

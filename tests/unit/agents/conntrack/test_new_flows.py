@@ -1,7 +1,5 @@
 """Tests whether an entry that the agent has not tracked yet is written to the cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.conntrack.entry import NO_STATE

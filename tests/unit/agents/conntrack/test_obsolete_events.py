@@ -1,7 +1,5 @@
 """Tests that only the conntrack events that a later one replaces are dropped."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the options that the conntrack agent refuses."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.cli.main import run

@@ -1,7 +1,5 @@
 """Tests what becomes of an entry whose record has been ended or deleted elsewhere."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY

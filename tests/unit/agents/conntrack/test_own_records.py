@@ -1,7 +1,5 @@
 """Tests that a gateway recognizes its own records in the watch."""
 
-from __future__ import annotations
-
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.flows import FlowRecord, encode_batch

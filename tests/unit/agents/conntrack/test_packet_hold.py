@@ -1,7 +1,5 @@
 """Tests of parsing the connection tuple from a queued packet."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the agent's wait for input on its real event loop."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Tests when a scan rewrites the record of a flow that the agent already tracks."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.conntrack.entry import NO_STATE

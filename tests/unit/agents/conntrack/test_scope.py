@@ -1,8 +1,6 @@
 """Tests of `ReplicationScope`, which excludes connections that no other gateway could continue, and of static address
 detection, the cluster probe and incomplete events."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Tests which strict reverse path filters can drop a gateway's packets."""
 
-from __future__ import annotations
-
 import socket
 from types import SimpleNamespace
 

@@ -1,8 +1,6 @@
 """Tests of the removal of a conntrack entry on one gateway: the record that it writes, and how the other gateways
 react."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry

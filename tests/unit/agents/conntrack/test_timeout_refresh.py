@@ -1,7 +1,5 @@
 """Tests that an entry installed from another gateway keeps the timeout of its policy."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Tests which gateway carries a flow, and when its last packet has passed."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.conntrack.entry import ConntrackStatus

@@ -1,8 +1,6 @@
 """Tests of two gateways that write the same flow, for example because the virtual address moved while one could not
 reach the cluster. The flow must keep the information of both."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry

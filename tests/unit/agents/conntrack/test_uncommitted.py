@@ -1,7 +1,5 @@
 """Tests of uncommitted flows from other gateways, and of the audit of local flows."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from concurrent.futures import Future
 from typing import cast

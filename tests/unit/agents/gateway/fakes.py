@@ -1,7 +1,5 @@
 """A data plane on a fake kernel, and plans for it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Any

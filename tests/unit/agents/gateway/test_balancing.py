@@ -1,7 +1,5 @@
 """Tests of the decisions of a gateway that balances services."""
 
-from __future__ import annotations
-
 import socket
 import zlib
 from collections import Counter

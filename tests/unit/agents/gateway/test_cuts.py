@@ -1,7 +1,5 @@
 """Tests which connections a gateway deletes and resets, and when it repeats its probes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests when dropped packets are a fault of the gateway, and when it tries again. The time is virtual."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

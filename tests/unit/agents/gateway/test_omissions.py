@@ -1,7 +1,5 @@
 """Tests the count of each service's connections that a gateway does not replicate."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.conntrack.omissions import OmissionFinder

@@ -1,7 +1,5 @@
 """Tests when a gateway resets a connection, and sends the probes for that. The time is virtual."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.gateway import stalls

@@ -1,7 +1,5 @@
 """Tests what a routed gateway remembers and tests."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests when a UDP flow leaves a dead backend. The time is virtual."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.gateway.unanswered_flows import UnansweredFlows

@@ -1,7 +1,5 @@
 """Tests which return addresses a gateway knows, and when it resets a client. The time is virtual."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

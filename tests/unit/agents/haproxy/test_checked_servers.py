@@ -1,7 +1,5 @@
 """Tests the responses to HAProxy's agent checks, and what the agent concludes from the checks."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.haproxy import constants

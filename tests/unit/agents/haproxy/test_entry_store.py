@@ -1,7 +1,5 @@
 """Compares the agent's flat entry store, and the updates that are encoded from it, with a dict."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

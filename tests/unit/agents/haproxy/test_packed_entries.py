@@ -1,7 +1,5 @@
 """Tests that pushed entries behave like a dict, whether or not they are held in flat buffers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests which stick entries the agent renews, with a fake socket table and clock."""
 
-from __future__ import annotations
-
 import asyncio
 
 from rocinante.agents.haproxy.checked_servers import HaproxyServer

@@ -1,7 +1,5 @@
 """Tests the codec for HAProxy's updates on valid and on damaged input."""
 
-from __future__ import annotations
-
 import struct
 from random import Random
 

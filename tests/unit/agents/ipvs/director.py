@@ -1,7 +1,5 @@
 """A director without I/O, for tests of the IPVS agent's decisions."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from rocinante.agents.ipvs.connection_table import ConnectionTable

@@ -1,7 +1,5 @@
 """The sync protocol, and the conversion between its entries and flow records."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.agents.ipvs.record_conversion import entries_to_records, record_to_entry

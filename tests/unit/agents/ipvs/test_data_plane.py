@@ -1,7 +1,5 @@
 """The IPVS data plane with a model of keepalived, which reads the generated configuration and the track files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

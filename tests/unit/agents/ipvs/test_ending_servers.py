@@ -1,7 +1,5 @@
 """How a director ends the connections of real servers that are disabled or dead."""
 
-from __future__ import annotations
-
 from socket import inet_aton
 
 import pytest

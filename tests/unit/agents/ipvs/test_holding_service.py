@@ -1,7 +1,5 @@
 """How a director keeps the TCP connections of a dead real server."""
 
-from __future__ import annotations
-
 from socket import inet_aton
 
 import pytest

@@ -1,7 +1,5 @@
 """Parsing of the IPVS files in /proc, whose samples have the format of Linux 6.1."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The IPVS agent's decisions that depend on the services: persistence timeouts, and real servers that come and go."""
 
-from __future__ import annotations
-
 from socket import inet_aton
 
 import pytest

@@ -1,7 +1,5 @@
 """The IPVS agent's decisions, checked against a model of the kernel's table."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.flows import Backend

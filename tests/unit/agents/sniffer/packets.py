@@ -4,8 +4,6 @@ tcp 10.0.0.1:40000 > 10.0.0.2:80 SA seq=5 ack=9 data=100
 udp [2001:db8::1]:53 > [2001:db8::2]:9 data=10
 """
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

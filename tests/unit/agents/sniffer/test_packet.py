@@ -1,8 +1,6 @@
 """Tests of the sniffer's packet decoding for each link type and encapsulation, of the exclusion of cluster traffic, and
 of the deduplication of packets that several interfaces see."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

@@ -10,8 +10,6 @@ The connection is between 10.0.0.1:40000 (c) and 10.0.0.2:80 (s). A lone `=` mea
 The last test checks the TCP state machine on its own against conntrack's table, with the differences that tcp.py
 documents."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """Three gateways that follow moves as the agents do, a node that runs them, and traffic that a test can break."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from rocinante.backends.evacuation.follower import MoveFollower

@@ -1,7 +1,5 @@
 """Tests when a balancer is evacuated, and the records from which it decides that."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

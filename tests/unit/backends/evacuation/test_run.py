@@ -1,7 +1,5 @@
 """Tests the steps of evacuations, returns and drills, and what the status reports afterwards."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.backends.evacuation.records import LEASE_S

@@ -1,7 +1,5 @@
 """Tests that the comparison of traffic tells a fault from chance."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from random import Random
 

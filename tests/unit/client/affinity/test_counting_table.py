@@ -1,7 +1,5 @@
 """Tests that a mirror's session counts follow its records."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

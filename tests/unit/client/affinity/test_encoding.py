@@ -1,7 +1,5 @@
 """Compares the request templates with the general encoders."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

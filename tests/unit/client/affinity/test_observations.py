@@ -1,7 +1,5 @@
 """Tests each condition by which an affinity classifies what the cluster has for a flow."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests how responses are applied, and compares the shortcut for won claims with the general path."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import asdict
 from unittest import mock

@@ -1,7 +1,5 @@
 """Tests the detection of lost responses, with the tokens that a node issues."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

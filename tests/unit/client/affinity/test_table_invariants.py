@@ -1,7 +1,5 @@
 """Tests that the check which the simulation runs after each step notices a damaged table."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.client.affinity.events import Event, On

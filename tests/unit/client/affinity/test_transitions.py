@@ -1,7 +1,5 @@
 """Tests every cell of the affinity's transition table. A cell that `EXPECTED` does not list must change nothing."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import get_args
 

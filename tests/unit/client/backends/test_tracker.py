@@ -1,7 +1,5 @@
 """Tests what a Python balancer reports about its connections, without a cluster."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from unittest import mock
 

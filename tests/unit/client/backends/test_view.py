@@ -1,7 +1,5 @@
 """Tests what a balancer concludes from the status records, with the leader's verdict and without one."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.backends.records import BackendIntent, BalancerReport, encode_intent, encode_report, extract_votes

@@ -1,7 +1,5 @@
 """Tests the requests of a balancer's follower and publisher, without a cluster."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from queue import Queue
 from unittest import mock

@@ -1,7 +1,5 @@
 """Tests the parsing of the access file and its error messages."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

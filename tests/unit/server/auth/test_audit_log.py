@@ -1,7 +1,5 @@
 """Tests the formatting and the queue of the audit log."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

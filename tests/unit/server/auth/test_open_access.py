@@ -1,7 +1,5 @@
 """Tests when a node reports that it is open."""
 
-from __future__ import annotations
-
 from rocinante.net.tokens import TokenSet
 from rocinante.server.auth.policy_store import PolicyStore
 

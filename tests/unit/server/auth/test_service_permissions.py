@@ -1,7 +1,5 @@
 """Tests the permissions that are limited to services, and the flows that they cover."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the consecutive failure count that determines when a link is reported as down."""
 
-from __future__ import annotations
-
 from rocinante.server.datacenter_links.import_stream import PullStreamResult
 from rocinante.server.datacenter_links.subscriber import StreamFailureCounter
 

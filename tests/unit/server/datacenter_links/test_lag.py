@@ -1,7 +1,5 @@
 """Tests of the reported replication lag, which grows while the source is unresponsive but not while it is idle."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

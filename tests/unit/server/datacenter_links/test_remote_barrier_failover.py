@@ -1,7 +1,5 @@
 """Tests of failover between the remote nodes that can confirm that a write has reached their datacenter."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final, cast
 

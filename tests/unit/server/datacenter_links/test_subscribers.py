@@ -1,7 +1,5 @@
 """Tests of the outbound status that a node reports for the datacenters that subscribe to its flows."""
 
-from __future__ import annotations
-
 import time
 
 from rocinante.formats.datacenter_links import LinkState, LinkView

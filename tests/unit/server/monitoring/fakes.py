@@ -1,7 +1,5 @@
 """A fake host clock and fake peers for monitor tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from rocinante.runtime_env import RuntimeEnv

@@ -1,7 +1,5 @@
 """A node with balancers that confirm its states, for the tests of drains."""
 
-from __future__ import annotations
-
 from rocinante.backends.records import (
     digest_intents,
     parse_backend_address,

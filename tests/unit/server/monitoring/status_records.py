@@ -1,7 +1,5 @@
 """A state machine with the backend directory of a node, and writers of status records, on a clock that a test moves."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from types import SimpleNamespace

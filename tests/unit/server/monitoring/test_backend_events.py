@@ -1,7 +1,5 @@
 """Tests that each change of a backend's state becomes exactly one event."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.backends.records import BackendIntent, encode_intent

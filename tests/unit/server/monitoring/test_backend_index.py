@@ -1,7 +1,5 @@
 """Tests that the index of the status records follows the state machine, and what a change costs."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

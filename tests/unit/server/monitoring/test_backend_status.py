@@ -1,7 +1,5 @@
 """Tests the status that a node derives for the backends, and when it calls a drained one safe to stop."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.backends import constants

@@ -1,7 +1,5 @@
 """Tests which verdicts a leader writes, and when."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the registry of balancers, its relay between nodes, and the alerts and groups of a fleet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

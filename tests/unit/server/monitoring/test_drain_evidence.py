@@ -1,7 +1,5 @@
 """Tests the evidence that a drain needs: connections, absent balancers and datacenters, and exclusions."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

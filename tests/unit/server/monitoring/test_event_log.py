@@ -1,7 +1,5 @@
 """Tests of the event log: size limits, persistence across restarts, and propagation of events between nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a restart or leader change records no false alert and does not reset the age of a real one."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

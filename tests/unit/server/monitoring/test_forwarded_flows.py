@@ -1,7 +1,5 @@
 """Tests how a drain counts the flows of conntrack gateways and IPVS directors."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

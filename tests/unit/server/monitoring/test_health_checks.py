@@ -1,8 +1,6 @@
 """Tests of the cluster health summary: it includes every alert of a node, link or agent, and never reports an unknown
 state as healthy."""
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests what a drain says about connections without packets."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.backends.records import CONNTRACK_AGENT

@@ -1,7 +1,5 @@
 """Tests of incidents, which group the start, recurrences and resolution of an alert."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from rocinante.formats.dataclass_convert import dataclass_to_message, message_to_dataclass

@@ -1,7 +1,5 @@
 """Tests of `ClusterMonitor`, which tracks the state of links, agents and its own node across health checks."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the session counts that a node gives to balancers, and the limits on their cost."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

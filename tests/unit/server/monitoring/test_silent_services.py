@@ -1,7 +1,5 @@
 """Tests the alert for a service whose balancers have all fallen silent."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

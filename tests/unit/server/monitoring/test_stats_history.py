@@ -1,8 +1,6 @@
 """Tests of the fixed-size metrics history: fine resolution for an hour, coarse resolution for a day, and persistence
 across restarts."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

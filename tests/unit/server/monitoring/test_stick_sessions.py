@@ -1,7 +1,5 @@
 """Tests how the entries of HAProxy's stick tables count as the sessions of a backend."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.backends.records import HAPROXY_AGENT, digest_intents

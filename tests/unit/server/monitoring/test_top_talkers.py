@@ -1,8 +1,6 @@
 """Tests of per-backend and per-service load: exact counts for a small table, estimates for a large one, traffic rates
 from counter deltas, and anomaly detection."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

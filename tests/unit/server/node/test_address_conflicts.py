@@ -1,7 +1,5 @@
 """Tests when a node concludes that two hosts hold a virtual address at the same time."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.errors import InvalidArgument

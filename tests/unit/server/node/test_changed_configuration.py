@@ -1,7 +1,5 @@
 """Tests what a node logs and uses when its configuration has changed since its first start."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from pathlib import Path

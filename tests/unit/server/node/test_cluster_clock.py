@@ -1,7 +1,5 @@
 """Tests the cluster time with simulated monotonic and wall clocks."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Tests which cluster version a leader proposes if its release has a newer one than the oldest that it serves."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Tests which part of the log is retained after a snapshot."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests node startup before the node has resolved its own address or discovered its cluster's lineage."""
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

@@ -1,7 +1,5 @@
 """Tests which work the Raft driver does itself, and which events wake it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tests that leases expire by the leaders' monotonic clocks, and that flows expire one command at a time."""
 
-from __future__ import annotations
-
 import threading
 import time
 from concurrent.futures import Future

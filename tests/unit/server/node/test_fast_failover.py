@@ -1,7 +1,5 @@
 """Tests when and how often each follower campaigns after the leader's process exits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from types import SimpleNamespace

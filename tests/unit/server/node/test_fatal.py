@@ -1,7 +1,5 @@
 """Tests that a node exits after a disk failure, regardless of what its failure callbacks do."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

@@ -1,7 +1,5 @@
 """Tests that a node takes Raft messages only from peers with its own history (server/node/consensus/history.py)."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.errors import DataDirectoryError

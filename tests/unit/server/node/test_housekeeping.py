@@ -1,7 +1,5 @@
 """Tests that the tasks of a housekeeping round are independent."""
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 import pytest

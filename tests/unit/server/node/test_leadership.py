@@ -1,7 +1,5 @@
 """Tests how a requested leadership transfer treats a target that is catching up or impaired."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import Future
 

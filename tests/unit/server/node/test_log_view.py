@@ -1,7 +1,5 @@
 """Tests the in-memory log tail and the human-readable descriptions of log entries."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch

@@ -1,7 +1,5 @@
 """Tests when a completed WAL write wakes the driver (server/node/consensus/pending_acks.py)."""
 
-from __future__ import annotations
-
 import pytest
 
 from rocinante.raft.types import Ready

@@ -1,8 +1,6 @@
 """Tests the outcomes that clients get for proposals that are retried, rejected or lost
 (server/node/requests/proposer.py)."""
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Tests which commands a node accepts when its state or disk is full."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import product

@@ -1,7 +1,5 @@
 """Tests how a follower retries ReadIndex requests (server/node/requests/read_index.py)."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import Future
 from dataclasses import replace

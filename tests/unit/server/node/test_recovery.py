@@ -1,8 +1,6 @@
 """Tests when a node that lost its data may vote again (server/node/consensus/recovery.py), with a real Raft core and
 simulated peer reports."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests which sessions and listings a node accepts when its flow table is full."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests how the leader detects that its preferred follower is slow, with a simulated clock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count

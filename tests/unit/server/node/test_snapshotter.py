@@ -1,8 +1,6 @@
 """Tests when snapshots are taken, and that each one reflects the entries applied when the state was frozen
 (server/node/persistence/snapshotter.py)."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

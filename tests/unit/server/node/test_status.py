@@ -1,7 +1,5 @@
 """Tests what a node reports about its peers and agents."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that an idle node skips ticks that have no effect, but still meets all its deadlines."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from itertools import pairwise

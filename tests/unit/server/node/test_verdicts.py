@@ -1,7 +1,5 @@
 """Tests when a leader counts the votes and writes its verdict, with a log and an event loop that the test drives."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from types import SimpleNamespace
 from unittest import mock

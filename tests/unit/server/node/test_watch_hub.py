@@ -1,7 +1,5 @@
 """Tests event delivery to watchers: limits, resumption, and the error for a watcher that has fallen behind."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the threads that keep the work on status records away from the event loop and from `housekeeping`."""
 
-from __future__ import annotations
-
 import threading
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Tests that the peer codec, which avoids copying entries, produces the messages of `peer.proto`."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

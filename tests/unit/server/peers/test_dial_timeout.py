@@ -1,7 +1,5 @@
 """Tests for the timeout that applies when connecting to a peer."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, NoReturn
 

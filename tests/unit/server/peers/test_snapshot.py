@@ -1,7 +1,5 @@
 """Tests for snapshot transfers. An aborted transfer notifies the peer and is logged without a traceback."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import queue

@@ -11,8 +11,6 @@ the password invalidates the token.
 A client may also send an access token from the access file as its password, with any user name. It gets the same token
 back."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from base64 import urlsafe_b64encode

@@ -7,8 +7,6 @@ per item, and then the keys and values. A large item spans several consecutive p
 The first pages refer to later ones, so all page IDs are assigned before anything is written. To this end each item is
 generated twice. Only its size is kept in between, so items need not be buffered in memory or in a file."""
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence

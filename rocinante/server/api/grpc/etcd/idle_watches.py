@@ -6,8 +6,6 @@ open, an idle stream is therefore *parked*: its node watch is paused, and one sh
 an index of all parked streams. A stream resumes just before the first entry that affects it. Everything runs on the
 event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -102,7 +100,7 @@ class IdleWatchStreamParker:
                 if self._source is None or (events := self._source.get(0.0)) is None:
                     return
                 self._wake_affected_streams(events)
-        except (RocinanteError, StorageError):  # each stream gets the error from its own watch and handles it
+        except RocinanteError, StorageError:  # each stream gets the error from its own watch and handles it
             self._resume_all_streams()
         else:
             self._schedule_processing()

@@ -10,8 +10,6 @@ Clients that get their responses together usually send their next requests toget
 the node, each side would then wait for the other. Such a batch is therefore split in two, so that the clients of one
 half are busy while the node executes the other."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

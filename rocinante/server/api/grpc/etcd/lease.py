@@ -2,8 +2,6 @@
 
 Renewals are written to the log in batches. While one batch is in flight, the next one accumulates."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from functools import partial

@@ -5,8 +5,6 @@ the lock or is the leader. A client that implements the recipe itself uses the s
 queue. All calls that wait for other callers share one node watch (`KeyChangeNotifier`), which stays open while any of
 them waits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from functools import partial
@@ -77,7 +75,7 @@ class KeyChangeNotifier:
                             for key in keys[offset : offset + _KEYS_PER_ITERATION]:
                                 _wake_waiters(self._waiting.find_matching(key))
                             await asyncio.sleep(0)
-                except (OutOfRange, Unavailable):
+                except OutOfRange, Unavailable:
                     return  # the waiting calls recheck their keys and open a new watch
                 await wake.wait(None)
         finally:

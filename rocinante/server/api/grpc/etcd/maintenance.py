@@ -4,8 +4,6 @@ service, which manages members.
 A node uses one port for both peers and clients, so its peer URL and client URL are the same. Its ID is derived from its
 address, so a node that changes its address becomes a different member."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import nullcontext
 from threading import Event

@@ -13,11 +13,9 @@ would keep its clients from reaching the other nodes.
 With the metadata `hasleader: true` (clientv3.WithRequireLeader), a call fails instead of waiting on a node that has no
 leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 
@@ -30,7 +28,6 @@ from rocinante.server.api.grpc.call import (
     GrpcContext,
     GrpcService,
     LeaderStatusCache,
-    Request,
     RpcMethod,
     UnaryHandler,
     session_from_metadata,
@@ -40,12 +37,11 @@ from rocinante.server.auth.policy import NO_TOKEN
 from rocinante.server.interfaces import ProposalOutcome
 from rocinante.state.auth_store import OLD_AUTH_REVISION_ERROR
 
-Response = TypeVar("Response", bound=Message)
-T = TypeVar("T")
-
 
 class EtcdService(GrpcService):
-    def _wrap_read_handler(self, permission: RequiredPermission, handler: UnaryHandler[Request]) -> RpcMethod:
+    def _wrap_read_handler[Request: Message](
+        self, permission: RequiredPermission, handler: UnaryHandler[Request]
+    ) -> RpcMethod:
         """Wraps a handler as a read-only method with etcd's timeout, `hasleader` and error behavior."""
 
         def handle_read(ctx: GrpcContext, request: Request) -> Awaitable[Message | bytes | None]:
@@ -54,7 +50,9 @@ class EtcdService(GrpcService):
 
         return RpcMethod(permission, handle_read, translate_error=translate_read_error)
 
-    def _wrap_write_handler(self, permission: RequiredPermission, handler: UnaryHandler[Request]) -> RpcMethod:
+    def _wrap_write_handler[Request: Message](
+        self, permission: RequiredPermission, handler: UnaryHandler[Request]
+    ) -> RpcMethod:
         def handle_write(ctx: GrpcContext, request: Request) -> Awaitable[Message | bytes | None]:
             ctx.uses_client_deadline = ctx.session is not None
             return self._run_with_leader_check(
@@ -63,7 +61,7 @@ class EtcdService(GrpcService):
 
         return RpcMethod(permission, handle_write, translate_error=translate_write_error)
 
-    def _run_with_leader_check(
+    def _run_with_leader_check[T](
         self, ctx: GrpcContext, work: Callable[[], Awaitable[T]], error_message: str
     ) -> Awaitable[T]:
         """Runs `work`. If the call has etcd's `hasleader` metadata, it fails when the cluster has no leader.
@@ -72,7 +70,7 @@ class EtcdService(GrpcService):
         `error_message` if the leader is lost for some time during the call."""
         return self._run_requiring_leader(work, error_message) if REQUIRE_LEADER_METADATA in ctx.metadata else work()
 
-    async def _run_requiring_leader(self, work: Callable[[], Awaitable[T]], error_message: str) -> T:
+    async def _run_requiring_leader[T](self, work: Callable[[], Awaitable[T]], error_message: str) -> T:
         if not self._shared.leader.has_leader():
             raise EtcdUnavailable(NO_LEADER)
         await asyncio.sleep(0)  # asyncio.timeout needs a task (`RpcMethod.runs_without_task`)
@@ -84,7 +82,7 @@ class EtcdService(GrpcService):
         fill_header(header, self._shared.leader)
         return header
 
-    def _build_response(self, response_type: type[Response], outcome: ProposalOutcome) -> Response:
+    def _build_response[Response: Message](self, response_type: type[Response], outcome: ProposalOutcome) -> Response:
         """Returns a copy of a command's result with a completed header. The original must not be modified, because the
         node may cache it for retries of the same request."""
         response = response_type()
@@ -152,7 +150,7 @@ def translate_write_error(metadata: Metadata, error: RocinanteError) -> Rocinant
     )
 
 
-def run_with_current_permissions(
+def run_with_current_permissions[Request: Message](
     handler: UnaryHandler[Request], ctx: GrpcContext, request: Request
 ) -> Awaitable[Message | bytes | None]:
     """Executes a write under the caller's current permissions. If users or roles change concurrently, nothing is
@@ -160,7 +158,7 @@ def run_with_current_permissions(
     return _retry_on_auth_change(handler, ctx, request) if ctx.principal.revision else handler(ctx, request)
 
 
-async def _retry_on_auth_change(
+async def _retry_on_auth_change[Request: Message](
     handler: UnaryHandler[Request], ctx: GrpcContext, request: Request
 ) -> Message | bytes | None:
     while True:

@@ -3,8 +3,6 @@
 Key watches do not join a broadcast (`server/api/grpc/watch/`), because each has its own ID and revision, and shares its
 stream with requests. But one entry wakes all its streams together, and they then ask for the same revisions."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Iterator
 from typing import Final, NamedTuple
 

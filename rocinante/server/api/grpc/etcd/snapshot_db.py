@@ -4,14 +4,12 @@ Key versions are stored in revision order. Members are omitted, because `etcdctl
 Passwords are omitted too, because etcd could not verify the secrets stored here, so authentication is disabled in the
 file."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import CancelledError
 from hashlib import sha256
 from threading import Event
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import google_crc32c
 import numpy as np
@@ -40,7 +38,6 @@ _U64: Final = struct.Struct(">Q")
 _I64: Final = struct.Struct(">q")
 _REVISION: Final = struct.Struct(">qcq")
 _TOMBSTONE: Final = b"t"
-T = TypeVar("T")
 _KEY_BUCKET: Final = b"key"
 _EMPTY_BUCKETS: Final = (b"alarm", b"cluster", b"members", b"members_removed")
 """Buckets that etcd reads at startup, so they must exist even though they are empty."""
@@ -154,7 +151,7 @@ class _KeyVersions:
         mask = None if select is None else select(located, frozen.compacted)
         (self._positions, self._read), self.release = frozen.order_by_revision(located, mask)
 
-    def _iter_until_canceled(self, items: Iterable[T]) -> Iterator[T]:
+    def _iter_until_canceled[T](self, items: Iterable[T]) -> Iterator[T]:
         for item in items:
             if self._canceled.is_set():
                 raise CancelledError

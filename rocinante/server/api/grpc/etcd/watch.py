@@ -9,8 +9,6 @@ Backpressure: while a client does not read, nothing more is taken from the node'
 snapshot from the leader replaces the node's state, the stream's watches continue from the history, each from its own
 revision. A watch is canceled only if that revision has been compacted."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from functools import cached_property, partial
@@ -336,7 +334,7 @@ class _EtcdWatchStream:
                 self._unsent_events, has_skipped = None, True
                 if changes:
                     self._seen_revision = max(self._seen_revision, changes[-1].revision)
-        except (RocinanteError, StorageError):  # the stream gets the error again, so only its call fails
+        except RocinanteError, StorageError:  # the stream gets the error again, so only its call fails
             return False
         return has_skipped and self._seen_revision < self._progress_due_revision
 

@@ -12,12 +12,10 @@ etcd's Go client puts all of its watches on one stream, so there may be tens of 
 watch is looked up by its key. A prefix watch is looked up by truncating the event's key to each watched prefix length.
 Watches of other ranges are checked one by one, since a stream usually has few."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from rocinante import limits
 from rocinante.errors import ResourceExhausted
@@ -157,10 +155,7 @@ def _split_into_fragments(events: list[kv_pb2.Event]) -> Iterator[WatchUpdate]:
     yield WatchUpdate(fragment_events, revision)
 
 
-T = TypeVar("T")
-
-
-class KeyWaiterIndex(Generic[T]):
+class KeyWaiterIndex[T]:
     """An index of waiters, such as watches and locks, by the key or prefix that they wait on."""
 
     def __init__(self) -> None:

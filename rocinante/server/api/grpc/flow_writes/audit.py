@@ -1,7 +1,5 @@
 """Writes the audit records of the requests in rounds. They are the same as those that the router writes for a call."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final

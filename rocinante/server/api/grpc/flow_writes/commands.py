@@ -4,8 +4,6 @@ responses.
 The fields that follow the flows, the *options*, are the same in most requests. They are parsed once, and yield one
 command prefix per round."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import lru_cache, partial
 from typing import Final, NamedTuple
@@ -51,7 +49,7 @@ class CommandTemplates(dict[tuple[int, bytes], CommandTemplate | None]):
         build = self._build_update if LANE_PATHS[lane] is UPDATE_PATH else self._build_deletion
         try:
             template = build(options)
-        except (RocinanteError, DecodeError):
+        except RocinanteError, DecodeError:
             template = None
         self[key] = template
         return template

@@ -1,7 +1,5 @@
 """Wraps and unwraps the messages of `Flow.Write`, without parsing the requests and responses that they contain."""
 
-from __future__ import annotations
-
 import struct
 from functools import lru_cache
 from typing import Final, NamedTuple

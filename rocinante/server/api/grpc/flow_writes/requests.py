@@ -1,8 +1,6 @@
 """Parses and validates the *usual* WriteFlowsRequest: a small one with a request ID, and with valid flows that are not
 packed. Only such a request can join a round."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -42,7 +40,7 @@ def parse_request(message: bytes) -> UsualRequest | None:
         lane, flows, options, has_objects = (
             _parse_update(request.update) if request.HasField("update") else _parse_deletion(request.delete)
         )
-    except (DecodeError, InvalidArgument):
+    except DecodeError, InvalidArgument:
         return None
     session = request.session
     seq = request.seq

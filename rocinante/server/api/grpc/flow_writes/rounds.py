@@ -5,8 +5,6 @@ A round takes only requests that are small, valid and permitted. Any other runs 
 also produces all rejections. If a round fails as a whole, for example because the table is full, its requests continue
 alone, so that none fails because of another. Their request IDs make that safe."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Sequence

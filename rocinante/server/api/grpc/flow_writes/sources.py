@@ -3,8 +3,6 @@
 A source queues its requests, and offers them to the scheduler only when its earlier ones are complete and the
 responses have been sent. That keeps them in order, and stops a client that does not read its responses."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections import deque

@@ -20,15 +20,13 @@ log order: after everything committed before it, and before everything committed
 own outcome or precedes that of its writer's previous write. Only a write that is retried because its response was lost
 may be published again after it was committed."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from rocinante.errors import RocinanteError, Unavailable
 from rocinante.net.scheduler import yield_cpu
@@ -43,7 +41,6 @@ from rocinante.server.api.handlers.flows import INLINE_BYTES_MAX
 from rocinante.server.interfaces import NodeWatch
 
 logger = logging.getLogger(__name__)
-U = TypeVar("U")
 _QUEUED_OVERHEAD_BYTES: Final = 256
 
 
@@ -112,7 +109,7 @@ class _ViewGroup:
     members: dict[BroadcastMember, None] = field(default_factory=dict)
 
 
-class WatchBroadcast(Generic[U]):
+class WatchBroadcast[U]:
     """The live watches of one kind. `U` is the type of its uncommitted changes."""
 
     def __init__(self, shared: GrpcSharedResources) -> None:

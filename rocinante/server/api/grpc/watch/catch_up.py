@@ -3,8 +3,6 @@
 An overload makes a whole fleet leave the broadcast at about the same index. If each watch then encoded its own copy of
 the changes, the node would deliver them more slowly just when it has a backlog."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 A heartbeat says nothing about what the stream has delivered, so it may accompany any response. A node that cannot reach
 a quorum sends none, and its clients' copies age."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -3,11 +3,9 @@
 The deletion of a flow with one holder costs one lookup, however many watches there are. That of a flow with several
 costs one comparison of arrays. If the node does not know the holders, all watches share the event, like a move."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable, Iterable
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -18,8 +16,6 @@ from rocinante.state.events import AppliedEvents
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
 from rocinante.tables.holders import ALL_HOLDERS, SIGNATURE_BITS, compute_signatures
 from rocinante.tables.mmap_array import U64
-
-M = TypeVar("M", bound=Hashable)
 
 
 class Holder(NamedTuple):
@@ -52,7 +48,7 @@ class OrderedChange(NamedTuple):
     change: FlowChangeEvent
 
 
-class RoutedChanges(NamedTuple, Generic[M]):
+class RoutedChanges[M: Hashable](NamedTuple):
     """The changes of one round, in log order."""
 
     shared: list[OrderedChange]
@@ -61,7 +57,7 @@ class RoutedChanges(NamedTuple, Generic[M]):
     """Whether a watch without a holder would receive more."""
 
 
-class DeletionRouter(Generic[M]):
+class DeletionRouter[M: Hashable]:
     """Knows the holder of each member."""
 
     def __init__(self) -> None:

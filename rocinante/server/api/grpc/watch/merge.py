@@ -1,7 +1,5 @@
 """Combines small flow writes for watches, because nodes and clients spend far more time per event than per flow."""
 
-from __future__ import annotations
-
 import struct
 from collections import defaultdict
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ A send costs the node and the client about the same for one change as for a hund
 sends in the round, which bounds the sends per second whatever the write rate. It follows the round, so a change on an
 idle cluster is sent immediately, and a few watchers are never delayed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from threading import get_ident

@@ -7,8 +7,6 @@ Slow clients must not hold up the others. A snapshot therefore counts toward `WA
 `WATCH_SNAPSHOT_TURN_S`, and afterward only toward `WATCH_SNAPSHOTS_MAX`. At that limit, a snapshot whose client has
 stopped reading is aborted."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

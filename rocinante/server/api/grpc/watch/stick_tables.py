@@ -4,8 +4,6 @@ A response contains complete log entries, so a client can resume on any node aft
 oversized entry is split across several responses. All but the last carry the index before that entry, so a client that
 misses the rest receives the entry again from its start."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -13,12 +13,9 @@ Backpressure: until a watch is live, its responses are built only as fast as the
 history no longer reaches back far enough, the stream ends with FELL_BEHIND. With `may_reload`, it ends as soon as a
 snapshot is the shorter way to the current state, so that a flood of ended flows is not replayed to every mirror."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from rocinante.errors import OutOfRange
 from rocinante.pb.v1.flow_pb2 import WatchFlowsResponse
@@ -32,8 +29,6 @@ from rocinante.server.api.grpc.watch.snapshots import AdmittedSnapshot, Snapshot
 from rocinante.server.api.grpc.watch.view import EntryRun, ResponseBody, State, WatchView
 from rocinante.server.api.handlers.cluster import has_lost_position
 from rocinante.server.interfaces import NodeWatch
-
-U = TypeVar("U")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,7 +48,7 @@ class _ReloadIsFaster(Exception):
     """A snapshot is much smaller than the changes that the client has yet to receive."""
 
 
-class WatchPool(Generic[U]):
+class WatchPool[U]:
     """The watches that share a broadcast and a queue for snapshots.
 
     Watches that receive uncommitted changes have a pool of their own, so that a fleet of mirrors delays no agent."""
@@ -70,7 +65,7 @@ class WatchPool(Generic[U]):
         await _WatchStream(self, ctx, view, options).run()
 
 
-class _WatchStream(Generic[U]):
+class _WatchStream[U]:
     def __init__(self, pool: WatchPool[U], ctx: GrpcContext, view: WatchView[U], options: WatchOptions) -> None:
         self._pool = pool
         self._shared = pool.shared

@@ -1,10 +1,8 @@
 """The interface between the watch machinery and a kind of table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import cached_property
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import constants
@@ -13,7 +11,6 @@ from rocinante.server.interfaces import NodeInterface, NodeWatch
 from rocinante.state.events import AppliedEvents
 from rocinante.tables.events import FlowChangeEvent
 
-Uncommitted = TypeVar("Uncommitted", contravariant=True)
 State = pb.WatchFlowsResponse.State
 
 
@@ -78,7 +75,7 @@ class ResponseBody(NamedTuple):
         return b"".join((header.SerializeToString(), *self.parts))
 
 
-class WatchView(Protocol[Uncommitted]):
+class WatchView[Uncommitted](Protocol):
     """Selects and encodes what a watch receives. Views are immutable and hashable, and equal views produce equal
     bytes. The iterators may be advanced on a worker thread."""
 

@@ -1,8 +1,6 @@
 """Builds the OpenAPI 3.1 document of the REST API from the route declarations (`server/api/rest/routing.py`) and the
 schemas in this package."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from rocinante import limits

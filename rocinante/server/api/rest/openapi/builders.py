@@ -1,8 +1,6 @@
 """Helpers for building JSON Schema 2020-12 schemas, and the JSON representations of a node's status, members and log
 entries, each with its schema."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import is_dataclass
 from operator import attrgetter

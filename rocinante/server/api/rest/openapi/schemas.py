@@ -1,8 +1,6 @@
 """The JSON Schema 2020-12 definitions of all request and response bodies. Complete responses set `additionalProperties:
 false`, so every new field must also be added here."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from rocinante.flows import TcpState

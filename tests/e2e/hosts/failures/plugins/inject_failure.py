@@ -5,8 +5,6 @@ The plugin writes one line per result to `events.jsonl` in `ROCINANTE_RUN_DIRECT
 `injected` is created. The failure replaces the action's result, so `failed_when`, `ignore_errors` and `rescue` treat it
 as a real one. With `after`, the action takes effect before it reports the failure."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

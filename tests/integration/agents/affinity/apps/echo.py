@@ -1,7 +1,5 @@
 """A backend in the test's process, whose behavior the test controls."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 import threading
