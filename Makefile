@@ -1,4 +1,4 @@
-# Development tasks; `make` lists the main ones. Requires Python (3.15, or the system's from 3.11), make and git, and installs the rest.
+# Development tasks; `make` lists the main ones. Requires Python 3.15, make and git, and installs the rest.
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
@@ -24,8 +24,8 @@ SEED ?= $(STARTED)
 KUBERNETES := kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3 coredns
 # conda-forge packages for `make current-proxies`, which the sticky session tests run besides Debian's
 PROXIES := nginx=1.31 caddy=2.11
-# Python versions from conda-forge for `make wheel-test` and `make lower-bounds`; "t" means free-threaded
-PYTHONS := 3.11 3.12 3.13 3.14 3.15 3.14t
+# conda-forge package for `make nodejs`, on a host without that release of Node.js
+NODEJS := nodejs=$(file <.node-version)
 # $(call conda,DIRECTORY,PACKAGES)
 conda = tool=$$(command -v micromamba mamba conda | head -n 1) || true; \
 	[ -n "$$tool" ] || { echo "$(1) comes from conda-forge: please install micromamba"; exit 1; }; \
@@ -35,7 +35,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles ansible/playboo
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all test-grpcio logins proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions wheel-test lower-bounds systemd-test bench bench-features bench-flows bench-silent-fleet bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz mutate mutations all-mutants conformance soak collection-lint collection-test current-proxies lab-image lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all test-grpcio logins proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions systemd-test bench bench-features bench-flows bench-silent-fleet bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz mutate mutations all-mutants conformance soak collection-lint collection-test current-proxies nodejs lab-image lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -193,7 +193,6 @@ partitions: setup-dev ## Partition two linked datacenters 100 times
 	ROCINANTE_LIVES=all $(PY) -m pytest -p no:cacheprovider tests/integration/links/test_partitions.py $(ARGS)
 
 fuzz: setup-dev ## Fuzz the decoders and APIs (SECONDS=60 per decoder)
-	@$(BOOTSTRAP) add requirements-fuzz.lock || echo "atheris cannot be installed here"
 	@echo "seed: SEED=$(SEED)"
 	ROCINANTE_TEST_SEED=$(SEED) ROCINANTE_FUZZ_FACTOR=$$(( $(SECONDS) / 6 + 1 )) nice $(PY) -m pytest -q -p no:cacheprovider --timeout 7200 --hypothesis-seed=$(SEED) tests/fuzz $(ARGS)
 	ROCINANTE_TEST_SEED=$(SEED) nice $(PY) -m tests.fuzz --seconds $(SECONDS)
@@ -229,8 +228,7 @@ patroni: setup-dev ## Test PostgreSQL failover with Patroni (root)
 	@$(BOOTSTRAP) apt patroni postgresql
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/integration/grpc/test_patroni.py $(ARGS)
 
-etcd-clients: setup-dev ## Test third-party etcd clients
-	@command -v npm >/dev/null || $(BOOTSTRAP) apt npm  # third-party Node.js packages include npm and conflict with Debian's
+etcd-clients: setup-dev nodejs ## Test third-party etcd clients
 	@$(BOOTSTRAP) apt etcd-client etcd-server
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/integration/grpc/test_third_party_clients.py $(ARGS)
 
@@ -290,15 +288,6 @@ fresh-host: setup-dev ## Run `make run` and `make test` on a fresh Debian host (
 distributions: setup-dev ## Test on Debian 12, Debian 13 and Ubuntu 24.04 (root; ARGS="-k debian13")
 	@$(BOOTSTRAP) apt debootstrap
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/platforms/test_distributions.py $(ARGS)
-
-wheel-test: setup-dev $(PYTHONS:%=.deps/python-%/bin/python) ## Run a node on Python 3.11 to 3.15, from a wheel that another of them built
-	@$(BOOTSTRAP) apt g++ libleveldb-dev
-	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/platforms/test_wheels.py $(ARGS)
-
-lower-bounds: setup-dev .deps/python-3.11/bin/python ## Test with the oldest supported version of each dependency
-	@$(BOOTSTRAP) compiler
-	@$(BOOTSTRAP) apt redis-server
-	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/platforms/test_lower_bounds.py $(ARGS)
 
 ##@ Benchmarks
 
@@ -362,6 +351,10 @@ checks: setup-dev
 current-proxies:
 	@[ -x .deps/proxies/bin/caddy ] || { $(call conda,.deps/proxies,$(PROXIES)); }
 
+# The tests prefer .deps/nodejs to the host's Node.js.
+nodejs:
+	@[[ $$(PATH=".deps/nodejs/bin:$$PATH" node --version 2>&1) = v$(file <.node-version).* ]] || { $(call conda,.deps/nodejs,$(NODEJS)); }
+
 # The container suites take the image from podman, so Docker must not build it.
 lab-image: setup
 	@$(BOOTSTRAP) apt podman runc debootstrap
@@ -373,9 +366,6 @@ lab-tree: setup
 # Without the git history, only the scenarios that need the previous release fail.
 lab-packages: package
 	-@$(PY) -m tests.e2e.hosts packages --previous
-
-.deps/python-%/bin/python:
-	@$(call conda,.deps/python-$*,$(if $(filter %t,$*),python-freethreading=$(*:t=),python=$* "python_abi=$*=*_cp$(subst .,,$*)"))
 
 setup:
 	@$(BOOTSTRAP) run

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Sets up the environment for the Makefile's targets. Requires only python3, make and git.
+# Sets up the environment for the Makefile's targets. Requires only Python 3.15, make and git.
 #
 #   bootstrap.sh run        .venv with the runtime dependencies (requirements.lock) and the `rocinante` command; compiles the modules of rocinante/compiled.py
 #   bootstrap.sh dev        like run, plus the test and lint dependencies (requirements-dev.lock)
@@ -10,13 +10,13 @@
 #
 # A second run only compares a stamp (lock files, pyproject.toml, path, Python version). A broken or incomplete .venv is
 # recreated. Debian packages are installed only as root, and their services are neither started nor enabled.
-# The interpreter is that of .python-version. A host without it uses its own python3, as the Debian package does.
-# PYTHON=… chooses another one (3.11 or later).
+# The interpreter is that of .python-version. PYTHON=… names one that is not in PATH, or a later release.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin # Debian omits these for ordinary users
 venv=.venv
 logs=.deps
+required=$(<.python-version)
 
 report() { printf '%s\n' "$*" >&2; }
 # Reports the progress of the first setup, which takes about a minute.
@@ -54,20 +54,23 @@ apt_install() {
     quietly without_services apt-get -q -y -o Dpkg::Use-Pty=0 install --no-install-recommends "$@"
 }
 
+is_supported() { "$1" -c "import sys; sys.exit(sys.version_info < (${required/./, }))" 2>/dev/null; }
+
 find_python() {
-    local candidate candidates=${PYTHON:-python$(<.python-version) python3}
+    local candidate candidates=${PYTHON:-python$required python3}
     for candidate in $candidates; do
-        if "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
+        if is_supported "$candidate"; then
             command -v "$candidate"
             return
         fi
     done
-    die "no Python 3.11 or later (looked for: $candidates); set PYTHON=…"
+    die "Rocinante needs Python $required (tried ${candidates/ / and }): install it with \`uv python install $required\`, or set PYTHON to its path"
 }
 
 # Checks that .venv works and uses the requested Python, if any.
 usable() {
     local version='import pip, sys; print(sys.version)'
+    is_supported "$venv/bin/python" || return 1
     [ "$("$venv/bin/python" -c "$version" 2>/dev/null || echo broken)" = \
         "$("${PYTHON:-$venv/bin/python}" -c "${version/pip, /}" 2>/dev/null)" ]
 }
@@ -89,19 +92,16 @@ if not os.path.exists(sysconfig.get_path("include") + "/Python.h"):
     print("python%d.%d-dev" % sys.version_info[:2])'
 }
 
-# plyvel has wheels only for x86_64 and Python up to 3.12. Elsewhere it is compiled during its installation.
+# plyvel has no wheel, so it is compiled during its installation.
 ensure_compiler() {
     local missing compiler=${CXX:-g++}
-    if [ "$(uname -m)" = x86_64 ] && "$venv/bin/python" -c 'import sys; sys.exit(sys.version_info >= (3, 13))'; then
-        return
-    fi
     mapfile -t missing < <(missing_python_headers)
     command -v "${compiler%% *}" >/dev/null || missing+=(g++)
     # The compiler also finds headers outside /usr/include.
     [ -e /usr/include/leveldb/db.h ] || $compiler ${CPPFLAGS:-} -E -x c++ - <<<'#include <leveldb/db.h>' &>/dev/null ||
         missing+=(libleveldb-dev)
     [ ${#missing[@]} != 0 ] || return 0
-    report "plyvel has no wheel for $("$venv/bin/python" -V) on $(uname -m), and must be compiled"
+    report "plyvel, the binding to LevelDB, must be compiled"
     apt_install "${missing[@]}"
 }
 

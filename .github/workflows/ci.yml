@@ -18,6 +18,7 @@ concurrency:
 jobs:
   list:
     runs-on: ubuntu-24.04
+    container: python:3.15-bookworm
     timeout-minutes: 5
     outputs:
       jobs: ${{ steps.table.outputs.jobs }}
@@ -55,6 +56,7 @@ jobs:
         with:
           fetch-depth: 0 # the upgrade tests build earlier releases from the history
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2 # for the package's interpreter, Node.js and the current proxies
       - run: ${{ matrix.script }} ${{ matrix.suite }}
       - name: Keep the logs of a failure
         if: failure()

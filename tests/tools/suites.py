@@ -26,7 +26,7 @@ class Suite(NamedTuple):
     """The suites that build its input."""
 
 
-_PREPARE: Final = "make setup-dev current-proxies && packaging/bootstrap.sh add requirements-docs.lock"
+_PREPARE: Final = "make setup-dev current-proxies nodejs && packaging/bootstrap.sh add requirements-docs.lock"
 """Installs what `make test-all` leaves out, because CI skips no test."""
 _SCENARIO_PATHS: Final = " ".join(f"'tests/{path}'" for path in SCENARIOS.values())
 PUSH: Final = {
@@ -60,6 +60,7 @@ GATE: Final = {
     "proxy-guarantees": Suite(
         "make proxy-guarantees", "a site's rules and logins in every form and release of the proxies"
     ),
+    "collection-test": Suite("make collection-test", "the roles and playbooks, including their refusals"),
     "molecule-upgrade": Suite(
         "make molecule SCENARIO=upgrade", "deployment, upgrades and rollbacks under load; the conntrack agent"
     ),
@@ -96,17 +97,13 @@ OPTIONAL: Final = {
     "patroni": Suite("make patroni", "leases or the etcd JSON gateway"),
     "go-client": Suite("make go-client", "the protocol definitions or the Go example"),
     "bench-test": Suite("make bench-test", "`rocinante bench` or tests/benchmarks"),
-    "wheel-test": Suite("make wheel-test", "a compiled module or the build"),
-    "lower-bounds": Suite("make lower-bounds", "dependencies"),
     "systemd-test": Suite("make systemd-test", "the package's contents or scheduled backups"),
     "fresh-host": Suite("make fresh-host", "`make run`, `make test` or the programs that they install"),
     "distributions": Suite("make distributions", "the setup scripts or the package's dependencies"),
-    "collection-test": Suite("make collection-test", "any role or playbook"),
     "molecule-default": Suite("make molecule SCENARIO=default", "the first deployment of linked datacenters"),
     "molecule-vrrp": Suite("make molecule SCENARIO=vrrp", "the gateway role or its keepalived configuration"),
     "molecule-incident": Suite("make molecule SCENARIO=incident", "inventories, revocation or unreachable hosts"),
     "molecule-security": Suite("make molecule SCENARIO=security", "the roles for TLS, tokens or agents"),
-    "molecule-adoption": Suite("make molecule SCENARIO=adoption", "the move of 0.10's secrets to the nodes"),
     "molecule-recovery": Suite("make molecule SCENARIO=recovery", "the playbooks for backups or membership"),
     "failure-test": Suite(
         "make failure-test ARGS='--sample 2 --seed {seed}'", "the order or error handling of Ansible tasks"
