@@ -19,6 +19,7 @@ from rocinante.flows import FlowRecord, TcpState
 from tests.integration.client.example_runner import FLOW, assert_flow_stored, client, cluster, cluster_env, run_command
 from tests.integration.client.servers import WAIT_TIMEOUT_S, InProcessCluster
 from tests.support.doc_examples import EXAMPLES_DIRECTORY, INLINE_EXAMPLES, read_example
+from tests.support.nodejs import prepare_program
 from tests.support.polling import wait_until
 from tests.support.ports import free_port
 from tests.support.tools import ROOT, requires
@@ -139,13 +140,8 @@ def test_curl_example_writes_flow(cluster: InProcessCluster, client: Client) -> 
 
 
 @pytest.mark.slow
-@requires("node", "npm")
 def test_javascript_example_writes_flow(cluster: InProcessCluster, client: Client, tmp_path: Path) -> None:
-    program = EXAMPLES_DIRECTORY / "first.js"
-    (install,) = re.findall(r"^// +(npm install .*)$", program.read_text(), re.M)
-    run_command(cluster, *install.split(), "--prefix", tmp_path, "--no-audit", "--no-fund")
-    (tmp_path / "first.js").write_text(program.read_text())  # Node.js resolves packages relative to the script
-    output = run_command(cluster, "node", tmp_path / "first.js")
+    output = run_command(cluster, *prepare_program(EXAMPLES_DIRECTORY / "first.js", tmp_path))
     assert output.splitlines() == ["its server: 10.0.0.5:8443", "a flow of 192.0.2.1:41234"]
     assert_flow_stored(client)
 

@@ -24,6 +24,7 @@ from tests.integration.grpc.raw_client import RawGrpcClient
 from tests.integration.grpc.watch_client import WatchClient
 from tests.support.cluster import Cluster
 from tests.support.local_node import LocalNode
+from tests.support.nodejs import prepare_program
 from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.extended
@@ -71,9 +72,8 @@ def test_python_etcd_client_works(program: str, packages: tuple[str, ...], clust
 
 
 def test_npm_etcd3_client_works(cluster: Cluster, tmp_path: Path) -> None:
-    run("npm", "install", "--prefix", tmp_path, "--no-audit", "--no-fund", "etcd3@1.1.2")
     addresses = ",".join(f"127.0.0.1:{node.grpc}" for node in cluster.nodes.values())
-    output = run("node", PROGRAMS / "with_etcd3.js", addresses, NODE_PATH=str(tmp_path / "node_modules"))
+    output = run(*prepare_program(PROGRAMS / "with_etcd3.js", tmp_path), addresses)
     assert output == "well\n"
 
 
