@@ -35,7 +35,7 @@ PYTHON_FILES := rocinante tests setup.py packaging ansible/roles ansible/playboo
 HELP := /^\#\#@ / { if (groups++ && !all) exit; if (all) printf "\n%s\n", substr($$0, 5) } \
 	/^[a-z-]+:.*\#\# / { name = $$1; sub(/:.*/, "", name); sub(/^[^\#]*\#\# /, ""); printf "  make %-18s %s\n", name, $$0 }
 
-.PHONY: help help-all run demo test test-all test-grpcio logins proxy-guarantees verify types harness-types checks format lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions systemd-test bench bench-features bench-flows bench-silent-fleet bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz mutate mutations all-mutants conformance soak collection-lint collection-test current-proxies nodejs lab-image lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
+.PHONY: help help-all run demo test test-all test-grpcio logins proxy-guarantees verify types harness-types checks format lock runtime-lock proto reference docs wheel package image containers kubernetes installed fresh-host distributions systemd-test bench bench-features bench-flows bench-silent-fleet bench-gateway bench-fleet bench-test bench-keys bench-goals chaos simulate regression-seeds simulate-coverage faults syscall-faults partitions gateways ipvs operations patroni etcd-clients etcd-alike go-client fuzz mutate mutations all-mutants conformance soak collection-lint collection-test current-proxies nodejs lab-image lab-tree lab-packages molecule failure-test clean distclean setup setup-dev
 
 ##@ Getting started
 
@@ -84,7 +84,7 @@ wheel: setup ## Build the Python packages into dist/
 	@$(PY) -m pip --disable-pip-version-check wheel --quiet --no-deps --no-build-isolation --wheel-dir dist packaging/client
 	@ls -l dist/*.tar.gz dist/*.whl
 
-package: setup ## Build the Debian package into dist/ (ARGS="--version 0.11.1")
+package: setup ## Build the Debian package into dist/ (needs micromamba; ARGS="--version 0.12.1")
 	@$(BOOTSTRAP) compiler
 	@$(PY) packaging/deb/build.py $(ARGS)
 
@@ -121,6 +121,9 @@ harness-types: setup-dev ## Find stale names in the test harnesses that CI does 
 
 lock: setup ## Regenerate the lock files (ARGS=--upgrade for the newest versions)
 	packaging/lock.sh $(ARGS)
+
+runtime-lock: setup ## Pin the newest builds of the bundled Python, OpenSSL and LevelDB
+	$(PY) packaging/runtime/conda.py
 
 proto: setup-dev ## Generate rocinante/pb from proto/
 	$(PY) -m tests.tools.generate_proto

@@ -1,13 +1,12 @@
 """`make image`: builds a container image from the newest wheel in dist/ with podman, buildah or docker.
 
-Dependencies are installed from requirements.lock and verified by hash, as for the Debian package. They are staged
-outside the image, so nothing is compiled or downloaded inside it and it contains no caches.
+/opt/rocinante is the same as in the Debian package (runtime/tree.py). It is staged outside the image, so nothing is
+compiled or downloaded inside it and it contains no caches.
 
 `--base debootstrap` also builds the base image from Debian packages, for hosts that cannot reach an image registry. The
 base is cached in .deps."""
 
 import argparse
-import runpy
 import shutil
 import subprocess
 import sys
@@ -16,11 +15,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+
+from runtime.tree import build_runtime
+
 ROOT: Final = Path(__file__).resolve().parents[2]
 HERE: Final = Path(__file__).resolve().parent
-DEB_BUILD: Final = runpy.run_path(str(ROOT / "packaging" / "deb" / "build.py"))
-"""Globals of the Debian package's build script, which defines the dependencies to install and their target platform."""
-PYTHON: Final = "3.11"
 DEFAULT_BASE: Final = "debian:12-slim"
 DEBOOTSTRAP_BASE: Final = "debootstrap"
 DEBOOTSTRAP_BASE_TAG: Final = "localhost/rocinante-base:debian-12"
@@ -47,7 +47,7 @@ def main() -> int:
         print(f"{builder} does not work: {probe.stderr.strip()}", file=sys.stderr)
         print("start its daemon, or use a builder that needs none: apt-get install podman", file=sys.stderr)
         return 1
-    wheels = sorted((ROOT / "dist").glob("rocinante-*-abi3-*.whl"), key=lambda path: path.stat().st_mtime)
+    wheels = sorted((ROOT / "dist").glob("rocinante-*-cp3*.whl"), key=lambda path: path.stat().st_mtime)
     if not wheels:
         print("no compiled wheel found in dist/: run `make wheel`", file=sys.stderr)
         return 1
@@ -71,17 +71,7 @@ def build_image(builder: str, context: Path, tags: Sequence[str], arguments: Seq
 
 def stage_files(root: Path, wheel: Path) -> None:
     """Stages all files that the image adds to its base under `root`."""
-    prefix = root / "opt" / "rocinante"
-    packages = prefix / "lib" / f"python{PYTHON}" / "site-packages"
-    packages.mkdir(parents=True)
-    with tempfile.TemporaryDirectory(prefix="rocinante-lock-") as directory:
-        lock = Path(shutil.copy(ROOT / "requirements.lock", directory))
-        subprocess.run(DEB_BUILD["install_command"](lock, PYTHON, packages), check=True)
-    DEB_BUILD["prune_site_packages"](packages)
-    shutil.unpack_archive(wheel, packages, "zip")
-    (prefix / "bin").mkdir()
-    (prefix / "bin" / "python3").symlink_to("/usr/bin/python3")
-    (prefix / "pyvenv.cfg").write_text("home = /usr/bin\ninclude-system-site-packages = false\n")
+    build_runtime(root, wheel)
     command = root / "usr" / "bin" / "rocinante"
     command.parent.mkdir(parents=True)
     shutil.copy(HERE / "rocinante", command)
@@ -89,8 +79,8 @@ def stage_files(root: Path, wheel: Path) -> None:
 
 
 def build_base_image(builder: str) -> str:
-    """Builds a base image of Debian 12 with Python and returns its tag."""
-    context = ROOT / ".deps" / "debian-12"
+    """Builds a base image of Debian 12 and returns its tag."""
+    context = ROOT / ".deps" / "debian-12-minimal"
     if not context.exists():
         bootstrap_debian(context)
     build_image(builder, context, [DEBOOTSTRAP_BASE_TAG])
@@ -102,7 +92,7 @@ def bootstrap_debian(context: Path) -> None:
     context.parent.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="rocinante-debian-", dir=context.parent) as directory:
         tree, staged_context = Path(directory, "tree"), Path(directory, "context")
-        command = ["debootstrap", "--variant=minbase", "--include=python3", "bookworm", str(tree)]
+        command = ["debootstrap", "--variant=minbase", "bookworm", str(tree)]
         subprocess.run(command, check=True, stdout=sys.stderr)
         staged_context.mkdir()
         exclude_options = [f"--exclude=./{name}" for name in EXCLUDED_PATHS]

@@ -108,7 +108,15 @@ def build_later(name: Literal["bad", "next", "raised"]) -> None:
             text = command.read_text()
             offset = text.index("    raise SystemExit(run(config")
             command.write_text(text[:offset] + '    raise SystemExit("this package cannot start")\n' + text[offset:])
+        if name != "next":
+            _recompile(tree)
         _build_deb(tree, later)
+
+
+def _recompile(tree: Path) -> None:
+    """Updates the bytecode of an extracted package, which Python does not check against the source."""
+    options = ["-q", "-f", "--invalidation-mode", "unchecked-hash", "-s", tree, "-p", "/", tree / _PYTHON_PACKAGE_DIR]
+    run_command(tree / "opt/rocinante/bin/python3", "-I", "-m", "compileall", *options, timeout_s=BUILD_TIMEOUT_S)
 
 
 @contextmanager
