@@ -4,7 +4,6 @@ The encoding of the packed response is described in docs/internals/flow-format.m
 
 from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,11 +21,10 @@ from rocinante.flows import (
     unpack_record,
     validate_batch,
 )
-from rocinante.flows.key import KEY_V6_BYTES, alternate_key
+from rocinante.flows.key import alternate_key
+from rocinante.flows.layout import KEY_V6_BYTES, VARIABLE_RECORD_FLAG
 from rocinante.limits import GRPC_MESSAGE_BYTES_MAX
 from rocinante.pb.v1 import flow_pb2
-
-_VARIABLE_WIDTH_FLAG: Final = 0x80
 
 
 def pack_keys(flows: bytes | FlowColumns | Flow | Iterable[Flow]) -> bytes:
@@ -89,11 +87,11 @@ class FlowLookupResult:
     def rows(self) -> NDArray[np.intp]:
         """For each row of `columns`, the position of its flow in the lookup request."""
         tags = self._lookup_result_codes
-        return np.flatnonzero((tags != 0) & (tags < _VARIABLE_WIDTH_FLAG))
+        return np.flatnonzero((tags != 0) & (tags < VARIABLE_RECORD_FLAG))
 
     def origin(self, number: int) -> str:
         """Returns the datacenter that owns the flow at a position, or "" if the flow does not exist."""
-        tag = self.packed.found[number] & ~_VARIABLE_WIDTH_FLAG
+        tag = self.packed.found[number] & ~VARIABLE_RECORD_FLAG
         return self.packed.origins[tag - 1] if tag else ""
 
     def columns(self) -> FlowColumns | None:
@@ -115,7 +113,7 @@ class FlowLookupResult:
         def decode_entry(number: int) -> FlowEntry | None:
             if (pair := pairs[number]) is None:
                 return None
-            return FlowEntry(unpack_record(*pair), origins[(tags[number] & ~_VARIABLE_WIDTH_FLAG) - 1], pair[0].hex())
+            return FlowEntry(unpack_record(*pair), origins[(tags[number] & ~VARIABLE_RECORD_FLAG) - 1], pair[0].hex())
 
         return lambda number: self._decode_or_raise(lambda: decode_entry(number))
 
@@ -127,7 +125,7 @@ class FlowLookupResult:
         fixed, variable = _iter_batch_pairs(self.packed.batch), _iter_batch_pairs(self.packed.variable)
         try:
             return [
-                next(variable if tag & _VARIABLE_WIDTH_FLAG else fixed) if tag else None for tag in self.packed.found
+                next(variable if tag & VARIABLE_RECORD_FLAG else fixed) if tag else None for tag in self.packed.found
             ]
         except StopIteration:
             raise FlowError("found", "marks more flows as found than the response contains") from None

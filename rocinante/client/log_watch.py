@@ -25,7 +25,8 @@ from rocinante.client.streams import RESUMABLE_METADATA, ReplayCursor, Resumable
 from rocinante.client.transport import ClientResponseStream
 from rocinante.client.types import FlowChange
 from rocinante.errors import Internal, InvalidArgument, OutOfRange
-from rocinante.flows.key import INDEX_PROBE_KEY, KEY_V4_BYTES, KEY_V6_BYTES
+from rocinante.flows.key import INDEX_PROBE_KEY
+from rocinante.flows.layout import KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.pb.v1 import flow_pb2
 
 if TYPE_CHECKING:

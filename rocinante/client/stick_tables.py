@@ -15,14 +15,9 @@ from rocinante.client.replication_wait import check_barrier_target, wait_applied
 from rocinante.errors import Internal, InvalidArgument
 from rocinante.pb.v1 import stick_pb2
 from rocinante.stick_tables import StickError, StickTable, Value, constants, decode_data, read_table, table_bytes
-from rocinante.stick_tables.batch import (
-    DELETED_LENGTH,
-    StickEntry,
-    StickEntryColumns,
-    decode_stick_columns,
-    encode_entries,
-)
+from rocinante.stick_tables.batch import StickEntry, StickEntryColumns, decode_stick_columns, encode_entries
 from rocinante.stick_tables.keys import escape_cli_argument
+from rocinante.stick_tables.layout import DELETED_LENGTH
 
 STICK_PUT: Final = ClientMethod("/rocinante.v1.Stick/Put", stick_pb2.PutSticksRequest, stick_pb2.PutSticksResponse)
 STICK_LIST: Final = ClientMethod("/rocinante.v1.Stick/List", stick_pb2.ListSticksRequest, stick_pb2.ListSticksResponse)

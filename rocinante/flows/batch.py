@@ -23,13 +23,22 @@ from numpy.typing import NDArray
 from rocinante.flows.batch_bytes import check_fixed_records
 from rocinante.flows.dtypes import KEY_DTYPES, SLOT_BYTES, VALUE_DTYPES
 from rocinante.flows.errors import FlowError
-from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
-from rocinante.flows.record import FlowRecord, coerce_record
-from rocinante.flows.value import (
+from rocinante.flows.layout import (
+    FRAME_HEADER,
+    HEADER,
+    HEADER_BYTES,
+    KEY_V4_BYTES,
+    KEY_V6_BYTES,
+    KIND_V4,
+    KIND_V6,
+    KIND_VARIABLE,
     NARROW_BYTES,
     TAIL_BYTES_MIN,
-    VALUE_BYTES_MAX,
     WIDE_BYTES,
+)
+from rocinante.flows.record import FlowRecord, coerce_record
+from rocinante.flows.value import (
+    VALUE_BYTES_MAX,
     check_value,
     fits_ipv4_layout,
     pack_value,
@@ -39,24 +48,20 @@ from rocinante.flows.value import (
 
 MAGIC: Final = b"RFB1"
 VERSION: Final = 1
-HEADER: Final = struct.Struct(">4sBBHI")
-HEADER_BYTES: Final = HEADER.size
 Buffer = bytes | memoryview
 """A batch, possibly a slice of a larger buffer. A memoryview avoids copying megabytes just to read them."""
 _PAIR_V4: Final = struct.Struct(f"{KEY_V4_BYTES}s{NARROW_BYTES}s")
 _PAIR_V6: Final = struct.Struct(f"{KEY_V6_BYTES}s{WIDE_BYTES}s")
-FRAME_HEADER: Final = struct.Struct(">BH")
-"""Header of a record in a variable-kind batch: the key length and the value length."""
 _ENCODE_ERRORS: Final = (FlowError, AttributeError, TypeError, struct.error)
 """Exceptions raised by encoding a record that has an invalid value or a field of the wrong type."""
 
 
 class BatchKind(IntEnum):
-    V4 = 1
+    V4 = KIND_V4
     """Fixed-width records of IPv4 flows."""
-    V6 = 2
+    V6 = KIND_V6
     """Fixed-width records of IPv6 flows."""
-    VARIABLE = 3
+    VARIABLE = KIND_VARIABLE
     """Records of either family, which may have a backend name or application data."""
 
 

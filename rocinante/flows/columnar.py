@@ -20,7 +20,6 @@ from numpy.typing import NDArray
 
 from rocinante.flows.batch import (
     BYTES_MAX,
-    HEADER_BYTES,
     MAGIC,
     PAIRS,
     RECORDS_MAX,
@@ -33,12 +32,12 @@ from rocinante.flows.batch import (
 from rocinante.flows.batch_bytes import PackedColumns, pack_columns
 from rocinante.flows.dtypes import FIXED_KINDS, KEY_DTYPES, PACKED_KIND_OFFSET, PACKED_KINDS, SLOT_BYTES, VALUE_DTYPES
 from rocinante.flows.errors import FlowError
+from rocinante.flows.layout import HEADER_BYTES, KIND_OFFSET
 
 PACKED_V4, PACKED_V6 = PACKED_KINDS
 COMPRESSION_RATIO_MAX: Final = 16
 """Maximum compression ratio of a packed batch. With this cap, a limit on the packed size also limits the work of
 unpacking."""
-_KIND_OFFSET: Final = 5
 _UNSPLIT_RECORDS_MAX: Final = 16
 """Up to this many records stay within `COMPRESSION_RATIO_MAX` even if they are equal."""
 
@@ -62,7 +61,7 @@ _FIELDS: Final = {key_bytes: _list_fields(key_bytes) for key_bytes in KEY_DTYPES
 
 def is_columnar(batch: Buffer) -> bool:
     """Returns whether the header of a flow batch declares the compressed columnar encoding."""
-    return len(batch) >= HEADER_BYTES and batch[:4] == MAGIC and batch[_KIND_OFFSET] in PACKED_KINDS
+    return len(batch) >= HEADER_BYTES and batch[:4] == MAGIC and batch[KIND_OFFSET] in PACKED_KINDS
 
 
 def packed(batch: Buffer) -> Buffer:
@@ -177,5 +176,5 @@ def unpacked_bytes(batch: Buffer) -> int:
     """Returns the size that a flow batch has when decompressed, computed from its header alone."""
     if not is_columnar(batch):
         return len(batch)
-    key_bytes = PACKED_KINDS[batch[_KIND_OFFSET]]
+    key_bytes = PACKED_KINDS[batch[KIND_OFFSET]]
     return HEADER_BYTES + peek_header(batch).count * (key_bytes + SLOT_BYTES[key_bytes])

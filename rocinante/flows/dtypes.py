@@ -6,6 +6,8 @@ from typing import Any, Final
 
 import numpy as np
 
+from rocinante.flows.layout import KIND_V4, KIND_V6
+
 _KEY_PREFIX_FIELDS: Final = [("zone", ">u2"), ("family", "u1"), ("protocol", "u1")]
 _PORT_FIELDS: Final = [("a_port", ">u2"), ("b_port", ">u2")]
 _KEY_V4: Final = np.dtype([*_KEY_PREFIX_FIELDS, ("a", ">u4"), ("b", ">u4"), *_PORT_FIELDS])
@@ -54,7 +56,7 @@ VALUE_DTYPES: Final[dict[int, np.dtype[Any]]] = {fields.itemsize: fields for fie
 """Maps the width of a packed value to its structured dtype."""
 SLOT_BYTES: Final = dict(zip(KEY_DTYPES, VALUE_DTYPES, strict=True))
 """Maps key width to value width in fixed-kind batches."""
-FIXED_KINDS: Final = dict(zip((1, 2), KEY_DTYPES, strict=True))
+FIXED_KINDS: Final = dict(zip((KIND_V4, KIND_V6), KEY_DTYPES, strict=True))
 """Maps each batch kind with fixed-width records to its key width."""
 PACKED_KIND_OFFSET: Final = 3
 """The number to add to a fixed batch kind to get the corresponding packed kind."""

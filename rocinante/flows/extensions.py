@@ -19,26 +19,19 @@ from typing import Final
 
 from rocinante.flows.batch import build_variable_length_batch
 from rocinante.flows.errors import FlowError
-from rocinante.flows.record import (
+from rocinante.flows.layout import (
     BACKEND_V4,
-    CLOSED_STATES,
     HAS_BACKEND,
     HAS_REPLY,
+    PROTOCOL_OFFSET,
     REPLY_V4,
-    FlowFlag,
-    FlowRecord,
-    TcpState,
-)
-from rocinante.flows.session import is_status_key
-from rocinante.flows.value import (
     STATE_OFFSET,
     WIDE_BYTES,
     WIDE_LAYOUT,
-    append_variable_fields,
-    times_ms,
-    unpack_variable_fields,
-    widen_value,
 )
+from rocinante.flows.record import CLOSED_STATES, FlowFlag, FlowRecord, TcpState
+from rocinante.flows.session import is_status_key
+from rocinante.flows.value import append_variable_fields, times_ms, unpack_variable_fields, widen_value
 
 MAGIC: Final = b"RFX1"
 _LENGTH_MAX: Final = 0xFF
@@ -111,7 +104,6 @@ KERNEL_CUT_RETENTION_MS: Final = 3_600_000
 """How long the cluster retains the record of a connection that was deleted from a gateway's kernel. This is shorter
 than for an operator's cut, because a flush may delete the entire conntrack table and the records use capacity."""
 _TCP: Final = 6
-_PROTOCOL_OFFSET: Final = 3
 _TIMESTAMP: Final = struct.Struct(">Q")
 
 
@@ -122,7 +114,7 @@ def mark_as_cut(key: bytes, value: bytes, cut_ms: int, updated_ms: int, retentio
     if flags & HAS_REPLY and flags & FlowFlag.NAT_DST:  # a gateway's record names a backend only while it is open
         flags &= ~(HAS_BACKEND | BACKEND_V4)
         other_fields[-6:-4] = b"", 0
-    if key[_PROTOCOL_OFFSET] == _TCP:
+    if key[PROTOCOL_OFFSET] == _TCP:
         state = int(TcpState.CLOSE)
     elif flags & HAS_REPLY:
         flags &= ~(HAS_REPLY | REPLY_V4)

@@ -9,15 +9,18 @@ import numpy as np
 
 from rocinante.flows.dtypes import VALUE_DTYPES
 from rocinante.flows.errors import FlowError
-from rocinante.flows.record import BACKEND_V4, HAS_BACKEND, HAS_REPLY, REPLY_V4, REVERSED, FlowFlag
-from rocinante.flows.value import (
-    FLAGS_OFFSET,
+from rocinante.flows.layout import (
+    BACKEND_V4,
+    HAS_BACKEND,
+    HAS_REPLY,
+    LOW_FLAGS_OFFSET,
     NARROW_BYTES,
+    REPLY_V4,
+    REVERSED,
     WIDE_BYTES,
-    append_variable_fields,
-    unpack_variable_fields,
-    widen_value,
 )
+from rocinante.flows.record import FlowFlag
+from rocinante.flows.value import append_variable_fields, unpack_variable_fields, widen_value
 
 
 class FieldMask(IntFlag):
@@ -66,8 +69,6 @@ _COUNTER_PAIRS: Final = (
     (FieldMask.BYTES_ORIGINAL, FieldMask.BYTES_REPLY),
 )
 _ORIGINAL_COUNTERS, _REPLY_COUNTERS = slice(24, 40), slice(40, 56)
-_LOW_FLAGS_OFFSET: Final = FLAGS_OFFSET + 1
-"""Offset of the flags byte that contains REVERSED, HAS_BACKEND and HAS_REPLY."""
 
 
 def parse_fields(names: Iterable[str]) -> FieldMask:
@@ -83,7 +84,7 @@ def parse_fields(names: Iterable[str]) -> FieldMask:
 def merge_value(fields: FieldMask, stored: bytes, update: bytes) -> bytes:
     """Returns a stored value of any layout with the selected fields taken from `update`. Counters are swapped as needed
     to match the direction of the result."""
-    if (stored[_LOW_FLAGS_OFFSET] ^ update[_LOW_FLAGS_OFFSET]) & REVERSED:
+    if (stored[LOW_FLAGS_OFFSET] ^ update[LOW_FLAGS_OFFSET]) & REVERSED:
         if _update_sets_flow_direction(fields, stored):
             stored = _reverse_direction(stored)
         else:
@@ -100,14 +101,14 @@ def merge_value(fields: FieldMask, stored: bytes, update: bytes) -> bytes:
 def _update_sets_flow_direction(fields: FieldMask, stored: bytes) -> bool:
     if FieldMask.REPLY in fields:  # a NAT tuple is valid only for the direction it was written with
         return True
-    has_backend = stored[_LOW_FLAGS_OFFSET] & HAS_BACKEND or (len(stored) > WIDE_BYTES and stored[WIDE_BYTES])
+    has_backend = stored[LOW_FLAGS_OFFSET] & HAS_BACKEND or (len(stored) > WIDE_BYTES and stored[WIDE_BYTES])
     keeps_backend = has_backend and not fields & (FieldMask.BACKEND | FieldMask.BACKEND_NAME)
-    return FieldMask.ORIGINAL in fields and not keeps_backend and not stored[_LOW_FLAGS_OFFSET] & HAS_REPLY
+    return FieldMask.ORIGINAL in fields and not keeps_backend and not stored[LOW_FLAGS_OFFSET] & HAS_REPLY
 
 
 def _reverse_direction(value: bytes) -> bytes:
     result = bytearray(value)
-    result[_LOW_FLAGS_OFFSET] ^= REVERSED
+    result[LOW_FLAGS_OFFSET] ^= REVERSED
     result[_ORIGINAL_COUNTERS], result[_REPLY_COUNTERS] = value[_REPLY_COUNTERS], value[_ORIGINAL_COUNTERS]
     return bytes(result)
 

@@ -25,10 +25,20 @@ from itertools import chain
 from typing import Final
 
 from rocinante.flows.errors import FlowError
-from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, format_address, parse_endpoint, parse_protocol
-from rocinante.flows.record import BACKEND_V4, HAS_BACKEND, TcpState, parse_tcp_state, parse_u16
+from rocinante.flows.key import format_address, parse_endpoint, parse_protocol
+from rocinante.flows.layout import (
+    BACKEND_OFFSET,
+    BACKEND_V4,
+    FLAGS_OFFSET,
+    HAS_BACKEND,
+    KEY_V4_BYTES,
+    KEY_V6_BYTES,
+    NARROW_BYTES,
+    STATE_OFFSET,
+)
+from rocinante.flows.record import TcpState, parse_tcp_state, parse_u16
 from rocinante.flows.session import SESSION_ZONE, is_status_key
-from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, STATE_OFFSET, unpack_variable_fields
+from rocinante.flows.value import unpack_variable_fields
 
 CONDITION_VALUES_MAX: Final = 256
 """Maximum number of values in one filter condition. It is limited because every record is compared with each value."""

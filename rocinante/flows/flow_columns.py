@@ -17,7 +17,6 @@ import numpy as np
 
 from rocinante.flows.batch import (
     BYTES_MAX,
-    HEADER_BYTES,
     RECORDS_MAX,
     BatchKind,
     build_batch,
@@ -39,28 +38,27 @@ from rocinante.flows.column_input import (
 )
 from rocinante.flows.dtypes import KEY_DTYPES, SLOT_BYTES, VALUE_DTYPES
 from rocinante.flows.errors import FlowError
-from rocinante.flows.key import (
+from rocinante.flows.key import PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOLS_WITH_PORTS
+from rocinante.flows.layout import (
+    BACKEND_V4,
     FAMILY_V4,
     FAMILY_V6,
+    HAS_BACKEND,
+    HAS_REPLY,
+    HEADER_BYTES,
     KEY_V4_BYTES,
     KEY_V6_BYTES,
-    PROTOCOL_ICMP,
-    PROTOCOL_ICMPV6,
-    PROTOCOLS_WITH_PORTS,
+    KNOWN_FLAGS,
+    REPLY_V4,
+    REVERSED,
+    U64_MAX,
 )
 from rocinante.flows.record import (
     APPLICATION_DATA_BYTES_MAX,
     BACKEND_NAME_BYTES_MAX,
-    BACKEND_V4,
-    HAS_BACKEND,
-    HAS_REPLY,
-    KNOWN_FLAGS,
     LAYOUT_FLAGS,
-    REPLY_V4,
-    REVERSED,
     U16_MAX,
     U32_MAX,
-    U64_MAX,
     TcpState,
 )
 

@@ -22,9 +22,9 @@ from rocinante.flows.batch import (
 )
 from rocinante.flows.columnar import PACKED_V6, column_constant, is_columnar, packed, unpacked
 from rocinante.flows.dtypes import KEY_DTYPES, VALUE_DTYPES
-from rocinante.flows.key import FAMILY_V4, FAMILY_V6, IPV4_MAPPED_PREFIX, KEY_V4_BYTES, KEY_V6_BYTES
+from rocinante.flows.key import IPV4_MAPPED_PREFIX
+from rocinante.flows.layout import FAMILY_V4, FAMILY_V6, KEY_V4_BYTES, KEY_V6_BYTES, NARROW_BYTES, WIDE_BYTES
 from rocinante.flows.record import FlowFlag
-from rocinante.flows.value import NARROW_BYTES, WIDE_BYTES
 
 _MAPPED_PREFIX_LOW: Final = np.uint64(0xFFFF << 32)
 """The lower 64 bits of ::ffff:0.0.0.0. The upper 64 bits are zero."""

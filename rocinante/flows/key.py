@@ -19,20 +19,13 @@ another group refuses to start (cli/agent/conntrack_run.py), and one of the two 
 
 import ipaddress
 import re
-import struct
 from hashlib import blake2s
 from socket import AF_INET, AF_INET6, inet_ntop, inet_pton
 from typing import Any, Final, NamedTuple
 
 from rocinante.flows.batch_bytes import check_key
 from rocinante.flows.errors import FlowError, check_range
-
-KEY_V4: Final = struct.Struct(">HBB4s4sHH")
-KEY_V6: Final = struct.Struct(">HBB16s16sHH")
-KEY_V4_BYTES: Final = KEY_V4.size
-KEY_V6_BYTES: Final = KEY_V6.size
-FAMILY_V4: Final = 4
-FAMILY_V6: Final = 6
+from rocinante.flows.layout import FAMILY_V4, FAMILY_V6, KEY_V4, KEY_V4_BYTES, KEY_V6, KEY_V6_BYTES
 
 INDEX_PROBE_KEY: Final = KEY_V4.pack(0, FAMILY_V4, 0, bytes(4), bytes(4), 0, 0)
 """The key that mirrors look up only to learn the log index. A caller that may not read its zone gets "not found"."""

@@ -10,7 +10,6 @@ from numpy.typing import NDArray
 
 from rocinante.flows.batch import (
     BYTES_MAX,
-    HEADER_BYTES,
     PAIRS,
     RECORDS_MAX,
     BatchInfo,
@@ -29,10 +28,18 @@ from rocinante.flows.batch import (
 )
 from rocinante.flows.columnar import unpacked
 from rocinante.flows.filter import BackendMatch, FlowFilter, NetworkPrefix
-from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
-from rocinante.flows.record import BACKEND_V4, HAS_BACKEND
+from rocinante.flows.layout import (
+    ADDRESS_OFFSET,
+    BACKEND_V4,
+    HAS_BACKEND,
+    HEADER_BYTES,
+    KEY_V4_BYTES,
+    KEY_V6_BYTES,
+    KIND_OFFSET,
+    NARROW_BYTES,
+    PROTOCOL_OFFSET,
+)
 from rocinante.flows.session import mask_status_keys, may_contain_status_key
-from rocinante.flows.value import NARROW_BYTES
 
 _LOW64: Final = (1 << 64) - 1
 _LOW96: Final = (1 << 96) - 1
@@ -42,9 +49,6 @@ _SCALAR_RECORDS_MAX: Final = 32
 """A batch of up to this many records is filtered faster record by record."""
 _COMPARED_VALUES_MAX: Final = 8
 _ZONE_SLICE = slice(0, 2)
-_PROTOCOL_OFFSET = 3
-_ADDRESS_OFFSET = 4
-_KIND_OFFSET: Final = 5
 _STRIDES: Final[dict[int, int]] = {BatchKind.V6: PAIRS[BatchKind.V6].size, BatchKind.VARIABLE: 0}
 """The distance between the keys in each kind of batch that can contain a status record, or 0 if it varies."""
 
@@ -142,7 +146,7 @@ def _match_backend_network(value: RawArray, flags: RawArray, network: NetworkPre
 
 def may_contain_status_records(batch: bytes) -> bool:
     """Returns False if it is certain that a valid batch, which is not packed, contains no status record."""
-    stride = _STRIDES.get(batch[_KIND_OFFSET])
+    stride = _STRIDES.get(batch[KIND_OFFSET])
     return stride is not None and may_contain_status_key(batch, HEADER_BYTES, stride)
 
 
@@ -217,7 +221,7 @@ def build_search_patterns(flow_filter: FlowFilter, key_bytes: int) -> bytes | No
     for network in flow_filter.networks:
         if network.key_bytes == key_bytes:
             base, mask = network.base.to_bytes(address_bytes), network.mask.to_bytes(address_bytes)
-            key_ranges += ((offset, base, mask) for offset in (_ADDRESS_OFFSET, _ADDRESS_OFFSET + address_bytes))
+            key_ranges += ((offset, base, mask) for offset in (ADDRESS_OFFSET, ADDRESS_OFFSET + address_bytes))
     for port in () if flow_filter.networks else flow_filter.ports:
         key_ranges += ((offset, port.to_bytes(2), b"\xff\xff") for offset in (key_bytes - 4, key_bytes - 2))
     if len(key_ranges) > PATTERNS_MAX:
@@ -232,7 +236,7 @@ def _build_pattern(
     if flow_filter.zone is not None:
         key[_ZONE_SLICE], mask[_ZONE_SLICE] = flow_filter.zone.to_bytes(2), b"\xff\xff"
     if len(flow_filter.protocols) == 1:
-        (key[_PROTOCOL_OFFSET],), mask[_PROTOCOL_OFFSET] = flow_filter.protocols, 0xFF
+        (key[PROTOCOL_OFFSET],), mask[PROTOCOL_OFFSET] = flow_filter.protocols, 0xFF
     key[offset : offset + len(expected)], mask[offset : offset + len(expected)] = expected, expected_mask
     return bytes(key + mask)
 

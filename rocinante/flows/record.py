@@ -13,6 +13,7 @@ from ipaddress import IPv4Address, IPv6Address
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from rocinante.enums import NamedIntEnum
+from rocinante.flows import layout
 from rocinante.flows.errors import FlowError, check_range
 from rocinante.flows.key import (
     ADDRESS_BYTES,
@@ -24,10 +25,10 @@ from rocinante.flows.key import (
     parse_endpoint,
     unmap_address,
 )
+from rocinante.flows.layout import KNOWN_FLAGS, U64_MAX
 
 U16_MAX: Final = 0xFFFF
 U32_MAX: Final = 0xFFFF_FFFF
-U64_MAX: Final = 0xFFFF_FFFF_FFFF_FFFF
 BACKEND_NAME_BYTES_MAX: Final = 255
 """Maximum length of a backend name in the binary format (u8). The API may enforce a lower limit."""
 APPLICATION_DATA_BYTES_MAX: Final = 0xFFFF - 4096
@@ -83,21 +84,21 @@ class FlowFlag(IntFlag):
     The flags in `LAYOUT_FLAGS` describe the encoding. The encoder computes them and ignores their values in the
     record."""
 
-    REVERSED = 1
+    REVERSED = layout.REVERSED
     """The source of the original direction is the second endpoint of the key."""
-    SEEN_REPLY = 2
+    SEEN_REPLY = layout.SEEN_REPLY
     """Packets were seen in both directions (conntrack's IPS_SEEN_REPLY)."""
-    ASSURED = 4
+    ASSURED = layout.ASSURED
     """The kernel does not evict the flow when the conntrack table is full (IPS_ASSURED)."""
-    NAT_SRC = 8
+    NAT_SRC = layout.NAT_SRC
     """Source NAT applies to the flow (IPS_SRC_NAT)."""
-    NAT_DST = 16
+    NAT_DST = layout.NAT_DST
     """Destination NAT applies to the flow (IPS_DST_NAT)."""
-    HAS_BACKEND = 32
-    HAS_REPLY = 64
-    BACKEND_V4 = 128
+    HAS_BACKEND = layout.HAS_BACKEND
+    HAS_REPLY = layout.HAS_REPLY
+    BACKEND_V4 = layout.BACKEND_V4
     """The backend address in a wide value is IPv4 and occupies the first 4 of its 16 bytes."""
-    REPLY_V4 = 256
+    REPLY_V4 = layout.REPLY_V4
     """The reply tuple's addresses in a wide value are IPv4, and each occupies the first 4 of its 16 bytes."""
 
     def __str__(self) -> str:
@@ -107,9 +108,6 @@ class FlowFlag(IntFlag):
 LAYOUT_FLAGS: Final = (
     FlowFlag.REVERSED | FlowFlag.HAS_BACKEND | FlowFlag.HAS_REPLY | FlowFlag.BACKEND_V4 | FlowFlag.REPLY_V4
 )
-REVERSED, HAS_BACKEND, HAS_REPLY, BACKEND_V4, REPLY_V4 = map(int, LAYOUT_FLAGS)
-"""The layout flags as plain integers, because each `IntFlag` operation costs about a microsecond."""
-KNOWN_FLAGS: Final = 0x1FF
 _STATE_MAX: Final = int(max(TcpState))
 NO_FLAGS: Final = FlowFlag(0)
 

@@ -29,7 +29,8 @@ import numpy as np
 
 from rocinante.flows.batch import Mask, RawArray
 from rocinante.flows.errors import FlowError
-from rocinante.flows.key import FAMILY_V6, KEY_V6, PROTOCOL_NAMES, FlowTuple, format_address, format_endpoint
+from rocinante.flows.key import PROTOCOL_NAMES, FlowTuple, format_address, format_endpoint
+from rocinante.flows.layout import FAMILY_V6, KEY_V6, PROTOCOL_OFFSET
 from rocinante.flows.record import Backend
 
 SESSION_PROTOCOL: Final = 253
@@ -44,7 +45,6 @@ SESSION_PORT: Final = 0
 LISTING_PORT: Final = 1
 _STATUS_BIT: Final = 0x80
 SESSION_KEY_PREFIX: Final = SESSION_ZONE.to_bytes(2) + bytes((FAMILY_V6, SESSION_PROTOCOL))
-_PROTOCOL_OFFSET: Final = 3
 _SOURCE_PORT_OFFSET: Final = KEY_V6.size - 2
 _OTHER_PORTS: Final = bytes(range(LISTING_PORT + 1))
 _PREFIX_AND_PORT: Final = np.dtype(
@@ -146,7 +146,7 @@ def may_contain_status_key(data: bytes, start: int = 0, stride: int = 0) -> bool
     if len(data) > _SLICED_KEYS_MAX * stride:
         keys: RawArray = np.ndarray(((len(data) - start) // stride,), f"V{KEY_V6.size}", data, start, (stride,))
         return bool(mask_status_keys(keys).any())
-    if SESSION_PROTOCOL not in data[start + _PROTOCOL_OFFSET :: stride]:
+    if SESSION_PROTOCOL not in data[start + PROTOCOL_OFFSET :: stride]:
         return False
     port = start + _SOURCE_PORT_OFFSET
     return bool(data[port::stride].strip(b"\0") or data[port + 1 :: stride].strip(_OTHER_PORTS))

@@ -18,12 +18,12 @@ from rocinante.flows.batch import Buffer, RawArray
 from rocinante.flows.batch_bytes import TimeFiller
 from rocinante.flows.columnar import ColumnarBatch, column_min, is_columnar, packed
 from rocinante.flows.key import PROTOCOL_ICMP, PROTOCOL_ICMPV6
-from rocinante.flows.record import U64_MAX, TcpState
+from rocinante.flows.layout import STATE_COUNT, U64_MAX
+from rocinante.flows.record import TcpState
 
 NO_DEADLINE: Final = U64_MAX
 """The `deadline_ms` of a flow that never expires and stays until it is deleted."""
-_STATE_COUNT: Final = len(TcpState)
-_ENTRIES_PER_ZONE: Final = 256 * _STATE_COUNT * 2
+_ENTRIES_PER_ZONE: Final = 256 * STATE_COUNT * 2
 """Number of entries in one zone's timeout table: one per combination of protocol, TCP state and SEEN_REPLY flag."""
 _TCP = 6
 _UDP = 17
@@ -46,7 +46,7 @@ applies to all other protocols."""
 def _build_zone_table(seconds: Mapping[str, int]) -> NDArray[np.uint64]:
     """Builds one zone's lookup table of timeouts in milliseconds, indexed by (protocol × states + state) × 2 + seen
     reply."""
-    table = np.full((256, _STATE_COUNT, 2), seconds["generic"], np.uint64)
+    table = np.full((256, STATE_COUNT, 2), seconds["generic"], np.uint64)
     for state in TcpState:
         table[_TCP, state] = seconds[f"tcp_{state.name.lower()}"]
     for protocol, name in ((_UDP, "udp"), (_UDPLITE, "udp"), (_GRE, "gre")):
@@ -78,12 +78,12 @@ class TimeoutTable:
 
     def timeout_ms(self, zone: int, protocol: int, state: int, *, seen_reply: bool) -> int:
         """Returns the timeout of a flow with this zone, protocol, TCP state and reply status."""
-        return int(self._tables[int(self._zone_offsets[zone]) + (protocol * _STATE_COUNT + state) * 2 + seen_reply])
+        return int(self._tables[int(self._zone_offsets[zone]) + (protocol * STATE_COUNT + state) * 2 + seen_reply])
 
     def classify(self, zones: RawArray, protocols: RawArray) -> tuple[RawArray, RawArray]:
         """Groups flows that share their timeouts. Returns the class of each flow, and the timeouts in milliseconds by
         class, TCP state and whether a reply was seen."""
-        tables = self._tables.reshape(-1, _STATE_COUNT, 2)
+        tables = self._tables.reshape(-1, STATE_COUNT, 2)
         distinct, classes = np.unique(self._zone_offsets[zones] // tables[0].size + protocols, return_inverse=True)
         return classes, tables[distinct]
 

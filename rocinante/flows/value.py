@@ -18,33 +18,24 @@ from typing import Final
 from rocinante.flows.batch_bytes import check_record
 from rocinante.flows.errors import FlowError
 from rocinante.flows.key import FlowTuple, unpack_key
-from rocinante.flows.record import (
+from rocinante.flows.layout import (
     BACKEND_V4,
     HAS_BACKEND,
     HAS_REPLY,
     KNOWN_FLAGS,
-    LAYOUT_FLAGS,
+    NARROW_BYTES,
+    NARROW_LAYOUT,
     REPLY_V4,
     REVERSED,
-    Backend,
-    FlowFlag,
-    FlowRecord,
-    TcpState,
+    WIDE_BYTES,
+    WIDE_LAYOUT,
 )
+from rocinante.flows.record import LAYOUT_FLAGS, Backend, FlowFlag, FlowRecord, TcpState
 
-FLAGS_OFFSET: Final = 20
-STATE_OFFSET: Final = 22
-BACKEND_OFFSET: Final = 56
 _LAYOUT_BITS: Final = int(LAYOUT_FLAGS)
 _FLAGS_BY_VALUE: Final = tuple(FlowFlag(bits) for bits in range(KNOWN_FLAGS + 1))
 _STATES_BY_VALUE: Final = tuple(TcpState)
 _TIMES = struct.Struct(">QQ")
-_COMMON_FORMAT: Final = ">QQIHBBQQQQ"
-NARROW_LAYOUT: Final = struct.Struct(_COMMON_FORMAT + "4sH4s4sHH")
-WIDE_LAYOUT: Final = struct.Struct(_COMMON_FORMAT + "16sH16s16sHH")
-NARROW_BYTES: Final = NARROW_LAYOUT.size
-WIDE_BYTES: Final = WIDE_LAYOUT.size
-TAIL_BYTES_MIN: Final = 3
 VALUE_BYTES_MAX: Final = 0xFFFF
 """Maximum size of a value, because a variable-kind batch stores its length as a u16."""
 _DATA_LENGTH: Final = struct.Struct(">H")

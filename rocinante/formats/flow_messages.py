@@ -22,11 +22,12 @@ from rocinante.flows import (
     iter_pairs,
     validate_batch,
 )
-from rocinante.flows.batch import HEADER_BYTES, PAIRS, Buffer, build_batch, encode_single_batch
+from rocinante.flows.batch import PAIRS, Buffer, build_batch, encode_single_batch
 from rocinante.flows.batch_bytes import check_fixed_records
 from rocinante.flows.columnar import unpacked
 from rocinante.flows.ipv4_mapped import unmap_batch
 from rocinante.flows.key import unmap_key
+from rocinante.flows.layout import HEADER_BYTES
 from rocinante.formats import flow_objects
 from rocinante.pb.v1 import flow_pb2 as pb
 

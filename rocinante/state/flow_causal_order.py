@@ -26,8 +26,9 @@ from rocinante.tables.flow_rows import (
     parse_batch,
 )
 from rocinante.tables.flows import FlowTables
+from rocinante.tables.layout import SUPERSEDED
 from rocinante.tables.mmap_array import U64
-from rocinante.tables.rows import SUPERSEDED, RawArray
+from rocinante.tables.rows import RawArray
 
 _NOW_BYTES: Final = 8
 

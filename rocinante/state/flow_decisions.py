@@ -15,7 +15,7 @@ import numpy as np
 
 from rocinante.errors import InvalidArgument
 from rocinante.flows.batch import Buffer
-from rocinante.flows.record import U64_MAX
+from rocinante.flows.layout import U64_MAX
 from rocinante.tables.events import FlowChangeEvent
 from rocinante.tables.flow_commands import decode_delete, encode_delete
 from rocinante.tables.flow_rows import add_saturating, find_live_rows, group_by_key_length

@@ -11,8 +11,9 @@ import numpy as np
 
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import FlowError
-from rocinante.flows.batch import HEADER_BYTES, PAIRS, split_payload
+from rocinante.flows.batch import PAIRS, split_payload
 from rocinante.flows.dtypes import FIXED_KINDS
+from rocinante.flows.layout import HEADER_BYTES, KIND_OFFSET
 from rocinante.state.command import CommandKind, CommandOutcome, LogCommand
 from rocinante.state.flow_deletion_runs import ORIGIN_OFFSETS
 from rocinante.state.flow_update import decode_flow_update
@@ -25,7 +26,6 @@ from rocinante.tables.mmap_array import U64
 from rocinante.tables.rows import RawArray
 
 _UPDATE_KIND: Final = int(CommandKind.FLOW_UPDATE)
-_KIND_OFFSET: Final = 5
 
 
 class _UpdatedKeys(NamedTuple):
@@ -68,7 +68,7 @@ def _iter_updated_keys(updates: Sequence[LogCommand]) -> Iterator[_UpdatedKeys]:
         _, session, _, _, body = updates[position]
         try:
             _, batch = decode_put(decode_flow_update(body)[1])
-            if len(batch) > HEADER_BYTES and batch[_KIND_OFFSET] in FIXED_KINDS:
+            if len(batch) > HEADER_BYTES and batch[KIND_OFFSET] in FIXED_KINDS:
                 position, updated = _read_similar_updates(updates, position, len(body) - len(batch))
                 yield updated
                 continue
@@ -81,7 +81,7 @@ def _iter_updated_keys(updates: Sequence[LogCommand]) -> Iterator[_UpdatedKeys]:
 
 def _read_similar_updates(updates: Sequence[LogCommand], first: int, batch_offset: int) -> tuple[int, _UpdatedKeys]:
     """Reads the consecutive updates that equal the first up to the kind of their batch. Returns where they end."""
-    prefix = bytes(updates[first].body[: batch_offset + _KIND_OFFSET + 1])
+    prefix = bytes(updates[first].body[: batch_offset + KIND_OFFSET + 1])
     start = batch_offset + HEADER_BYTES
     record_bytes = PAIRS[prefix[-1]].size
     records = []

@@ -35,9 +35,8 @@ from rocinante.flows.batch import (
     view_value_fields,
 )
 from rocinante.flows.field_mask import FieldMask
-from rocinante.flows.record import U64_MAX
+from rocinante.flows.layout import FLAGS_OFFSET, STATE_OFFSET, U64_MAX
 from rocinante.flows.timeouts import TimeoutTable
-from rocinante.flows.value import FLAGS_OFFSET, STATE_OFFSET
 from rocinante.tables.record_copies import read_deadline_ms
 
 LIFETIME_FIELDS: Final = FieldMask.DEADLINE_MS | FieldMask.TCP_STATE | FieldMask.SEEN_REPLY

@@ -12,20 +12,28 @@ from typing import Final
 
 import numpy as np
 
-from rocinante.flows.batch import HEADER_BYTES, BatchKind, build_batch, build_variable_length_batch
+from rocinante.flows.batch import BatchKind, build_batch, build_variable_length_batch
 from rocinante.flows.dtypes import FIXED_KINDS, SLOT_BYTES
 from rocinante.flows.key import unmap_key
-from rocinante.flows.record import BACKEND_V4, HAS_BACKEND, REVERSED
-from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, widen_value
+from rocinante.flows.layout import (
+    BACKEND_OFFSET,
+    BACKEND_V4,
+    HAS_BACKEND,
+    HEADER_BYTES,
+    LOW_FLAGS_OFFSET,
+    NARROW_BYTES,
+    REVERSED,
+    VARIABLE_RECORD_FLAG,
+)
+from rocinante.flows.value import widen_value
 from rocinante.formats.protobuf_wire import encode_tag, encode_varint
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.state.command import UPDATE_OUTCOME_TAG
 from rocinante.state.flow_update_rules import LiveRecords, UpdateEffect, UpdateRules
-from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, BulkFlowLookup, look_up_flows
+from rocinante.tables.flow_lookup import BulkFlowLookup, look_up_flows
 from rocinante.tables.flows import FlowTables
 
 BULK_RECORDS_MIN: Final = 24
-_LOW_FLAGS_OFFSET: Final = FLAGS_OFFSET + 1
 _WIDTHS: Final = {kind: (key_bytes, SLOT_BYTES[key_bytes]) for kind, key_bytes in FIXED_KINDS.items()}
 _PACKED_TAG: Final = encode_tag(pb.UpdateFlowsResponse, "packed")
 _BATCH_TAG: Final = encode_tag(pb.PackedFlows, "batch")
@@ -75,7 +83,7 @@ class EvaluatedUpdate:
         if rules.options.fields and not rules.is_renewal:
             for (key, value), is_applied in zip(records, effect.applied, strict=True):
                 flow = old[key]
-                if is_applied and flow and (flow[2][_LOW_FLAGS_OFFSET] ^ value[_LOW_FLAGS_OFFSET]) & REVERSED:
+                if is_applied and flow and (flow[2][LOW_FLAGS_OFFSET] ^ value[LOW_FLAGS_OFFSET]) & REVERSED:
                     return None
         return None if effect.has_held_deadline else effect
 
@@ -145,7 +153,7 @@ def unmap_keys(records: Sequence[tuple[bytes, bytes]]) -> list[tuple[bytes, byte
 def _have_same_backend_bytes(first: bytes, second: bytes) -> bool:
     """Compares the backends of two fixed-width values, without converting IPv4-mapped addresses."""
     backend = slice(BACKEND_OFFSET, BACKEND_OFFSET + (6 if len(first) == NARROW_BYTES else 18))
-    flags = first[_LOW_FLAGS_OFFSET] ^ second[_LOW_FLAGS_OFFSET]
+    flags = first[LOW_FLAGS_OFFSET] ^ second[LOW_FLAGS_OFFSET]
     return first[backend] == second[backend] and not flags & (HAS_BACKEND | BACKEND_V4)
 
 

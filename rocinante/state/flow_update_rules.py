@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 
 from rocinante.flows.field_mask import FieldMask, merge_value
 from rocinante.flows.filter import unpack_backend
-from rocinante.flows.key import KEY_V6_BYTES, alternate_key
-from rocinante.flows.record import U64_MAX
+from rocinante.flows.key import alternate_key
+from rocinante.flows.layout import KEY_V6_BYTES, U64_MAX
 from rocinante.flows.value import times_ms
 from rocinante.state.command import new_tuple
 from rocinante.state.flow_decisions import DecisionTimes, find_release_times

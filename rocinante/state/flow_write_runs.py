@@ -24,18 +24,9 @@ import numpy as np
 from rocinante import limits
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import FlowError, iter_pairs, unpacked
-from rocinante.flows.batch import (
-    HEADER_BYTES,
-    PAIRS,
-    BatchInfo,
-    BatchKind,
-    build_batch,
-    frame_key_value,
-    payload,
-    split_payload,
-)
+from rocinante.flows.batch import PAIRS, BatchInfo, BatchKind, build_batch, frame_key_value, payload, split_payload
 from rocinante.flows.dtypes import FIXED_KINDS, SLOT_BYTES
-from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
+from rocinante.flows.layout import HEADER_BYTES, KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.state.cluster_versions import ClusterVersion
 from rocinante.state.command import CommandKind, encode_outcome
 from rocinante.state.flow_causal_order import order_local_batch

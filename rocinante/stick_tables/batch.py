@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from rocinante.stick_tables import constants
 from rocinante.stick_tables.errors import StickError
+from rocinante.stick_tables.layout import DELETED_LENGTH
 from rocinante.stick_tables.packed_bytes import PackedBytes
 from rocinante.stick_tables.table import StickTable
 
@@ -26,8 +27,6 @@ _FORMAT_STAMPED: Final = 2
 _NUMPY_ENTRIES_MIN: Final = 64
 """Number of entries from which NumPy's reductions are faster than Python's, which matters for the latency of a single
 entry."""
-DELETED_LENGTH: Final = 0xFFFF
-"""Sentinel data length that marks a cleared entry."""
 USE_TABLE_TTL: Final = 0xFFFF_FFFF
 """Sentinel TTL that selects the table's own TTL."""
 

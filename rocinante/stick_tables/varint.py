@@ -4,9 +4,8 @@ four bits of the value."""
 from typing import Final
 
 from rocinante.stick_tables.errors import StickError
+from rocinante.stick_tables.layout import SINGLE_BYTE_LIMIT
 
-SINGLE_BYTE_LIMIT: Final = 0xF0
-"""Integers below this value are encoded in a single byte."""
 VARINT_BYTES_MAX: Final = 10
 """Encoded size of the largest (64-bit) integer."""
 

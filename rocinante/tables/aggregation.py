@@ -17,17 +17,19 @@ from numpy.typing import NDArray
 from rocinante.flows import FlowFilter
 from rocinante.flows.batch import view_value_fields
 from rocinante.flows.filter import unpack_backend
-from rocinante.flows.key import KEY_V6_BYTES, unmap_address
+from rocinante.flows.key import unmap_address
+from rocinante.flows.layout import KEY_V6_BYTES, NARROW_BYTES, STATE_OFFSET
 from rocinante.flows.record import FlowFlag
 from rocinante.flows.session import mask_status_keys
 from rocinante.flows.timeouts import NO_DEADLINE
-from rocinante.flows.value import NARROW_BYTES, STATE_OFFSET, unpack_variable_fields
+from rocinante.flows.value import unpack_variable_fields
 from rocinante.tables.flow_commands import RowRange
 from rocinante.tables.flow_lookup import BulkFlowLookup
 from rocinante.tables.flow_rows import FlowRowStore, contains_keys, find_matching_rows
 from rocinante.tables.flows import FlowTables
+from rocinante.tables.layout import INLINE, OVERFLOW
 from rocinante.tables.mmap_array import I64
-from rocinante.tables.rows import INLINE, OVERFLOW, RawArray, RowStore
+from rocinante.tables.rows import RawArray, RowStore
 
 _HAS_BACKEND: Final = int(FlowFlag.HAS_BACKEND)
 _BACKEND_V4: Final = int(FlowFlag.BACKEND_V4)

@@ -11,16 +11,17 @@ from rocinante.flows import Backend, FlowFlag, TcpState
 from rocinante.flows.batch import Mask, view_key_fields, view_value_fields
 from rocinante.flows.extensions import read_cut_time_ms
 from rocinante.flows.key import GROUP_ZONES, unmap_address
-from rocinante.flows.record import BACKEND_V4, CLOSED_STATES, HAS_BACKEND, HAS_REPLY, REPLY_V4, REVERSED
+from rocinante.flows.layout import BACKEND_V4, HAS_BACKEND, HAS_REPLY, NARROW_BYTES, REPLY_V4, REVERSED, WIDE_BYTES
+from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.session import SESSION_PROTOCOL
 from rocinante.flows.timeouts import NO_DEADLINE
-from rocinante.flows.value import NARROW_BYTES, WIDE_BYTES
 from rocinante.tables.aggregation import drop_superseded_rows
 from rocinante.tables.flow_commands import RowRange
 from rocinante.tables.flow_rows import FlowRowStore
 from rocinante.tables.flows import FlowTables
+from rocinante.tables.layout import INLINE, OVERFLOW
 from rocinante.tables.mmap_array import I64, U64
-from rocinante.tables.rows import INLINE, OVERFLOW, RawArray
+from rocinante.tables.rows import RawArray
 
 _NAT_DST: Final = int(FlowFlag.NAT_DST)
 _HAS_DNAT: Final = _NAT_DST | HAS_REPLY

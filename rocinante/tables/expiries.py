@@ -11,8 +11,9 @@ import numpy as np
 from rocinante.flows.batch import Mask
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
 from rocinante.tables.flows import FlowTables
+from rocinante.tables.layout import SUPERSEDED
 from rocinante.tables.mmap_array import I64
-from rocinante.tables.rows import SUPERSEDED, RawArray, RowStore
+from rocinante.tables.rows import RawArray, RowStore
 
 
 def apply_flow_expire(tables: FlowTables, body: bytes) -> tuple[int, list[FlowChangeEvent]]:

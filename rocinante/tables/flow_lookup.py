@@ -6,7 +6,7 @@ the origin whose name sorts first, except among copies (`record_copies.py`)."""
 
 from collections.abc import Iterator, Sequence
 from itertools import repeat
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,16 +18,14 @@ from rocinante.flows.batch import build_fixed_width_batch, build_variable_length
 from rocinante.flows.batch_bytes import check_keys
 from rocinante.flows.dtypes import SLOT_BYTES
 from rocinante.flows.ipv4_mapped import find_mapped_keys, narrow_values, to_ipv4_keys, to_mapped_keys, widen_values
-from rocinante.flows.key import FAMILY_V4, FAMILY_V6, KEY_V4_BYTES, KEY_V6_BYTES
+from rocinante.flows.layout import FAMILY_V4, FAMILY_V6, KEY_V4_BYTES, KEY_V6_BYTES, VARIABLE_RECORD_FLAG
 from rocinante.tables import constants
 from rocinante.tables.datacenter_links import LinkRegistry
 from rocinante.tables.flow_rows import FlowTable, StoredFlow
+from rocinante.tables.layout import OVERFLOW, SUPERSEDED
 from rocinante.tables.mmap_array import I64
 from rocinante.tables.record_copies import mask_row_copies
-from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RawArray, RowStore, get_slot_deadlines
-
-VARIABLE_RECORD_FLAG: Final = 0x80
-"""Flag in a byte of `PackedFlows.found` that marks a variable-length record."""
+from rocinante.tables.rows import RawArray, RowStore, get_slot_deadlines
 
 
 class BulkLookupResult(NamedTuple):

@@ -14,7 +14,8 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend, FlowFilter
 from rocinante.flows.dtypes import SLOT_BYTES
-from rocinante.flows.key import KEY_V6_BYTES, alternate_key, unmap_key
+from rocinante.flows.key import alternate_key, unmap_key
+from rocinante.flows.layout import KEY_V6_BYTES
 from rocinante.tables import constants
 from rocinante.tables.aggregation import (
     ORDERS,

@@ -14,17 +14,17 @@ from rocinante.flows import BatchInfo, FlowFilter, iter_pairs, validate_batch
 from rocinante.flows.batch import BatchKind, Buffer, build_fixed_width_batch, build_variable_length_batches, split_batch
 from rocinante.flows.columnar import ColumnarBatch, parse_columnar_batch
 from rocinante.flows.dtypes import SLOT_BYTES
-from rocinante.flows.key import KEY_V6_BYTES
+from rocinante.flows.layout import KEY_V6_BYTES, U64_MAX
 from rocinante.flows.matching import build_search_patterns, match_records
-from rocinante.flows.record import U64_MAX
 from rocinante.flows.session import mask_status_keys, may_contain_status_key
 from rocinante.tables import constants
 from rocinante.tables.explicit_deadlines import (
     ExplicitDeadlines,
 )
 from rocinante.tables.flow_commands import KEY_LENGTHS
+from rocinante.tables.layout import FREE, INLINE, OVERFLOW, SUPERSEDED
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, ArrayAllocator, CurrentLogEntry, reserve_array
-from rocinante.tables.rows import FREE, INLINE, OVERFLOW, SUPERSEDED, RawArray, RowChunk, RowStore
+from rocinante.tables.rows import RawArray, RowChunk, RowStore
 
 ROWS_MAX: Final = limits.FLOW_RECORDS_MAX + 2 * constants.STATUS_RESERVE_RECORDS + limits.FLOW_BATCH_RECORDS_MAX
 """Number of rows for which address space is reserved. It includes both reserves for status records

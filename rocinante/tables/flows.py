@@ -17,7 +17,7 @@ from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from rocinante.flows import BatchKind, FlowFilter, TcpState, times_ms
 from rocinante.flows.batch import split_batch, view_value_fields
-from rocinante.flows.key import KEY_V6_BYTES
+from rocinante.flows.layout import KEY_V6_BYTES
 from rocinante.tables import constants
 from rocinante.tables.datacenter_links import LinkRegistry, is_recovery_origin
 from rocinante.tables.duplicate_flows import DuplicateFlowCounter
@@ -46,9 +46,10 @@ from rocinante.tables.flow_rows import (
     parse_batch,
 )
 from rocinante.tables.holders import HolderMasks
+from rocinante.tables.layout import SUPERSEDED
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentLogEntry
 from rocinante.tables.record_copies import are_copies, mask_row_copies, read_deadline_ms
-from rocinante.tables.rows import SUPERSEDED, RawArray, RowStore
+from rocinante.tables.rows import RawArray, RowStore
 from rocinante.tables.status_records import StatusReserve
 from rocinante.tables.tombstones import Tombstones
 

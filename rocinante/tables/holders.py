@@ -11,8 +11,9 @@ from typing import Final
 
 import numpy as np
 
+from rocinante.tables.layout import FREE
 from rocinante.tables.mmap_array import I64, U64, reserve_array
-from rocinante.tables.rows import FREE, RawArray, RowStore
+from rocinante.tables.rows import RawArray, RowStore
 
 ALL_HOLDERS: Final = 2**64 - 1
 SIGNATURE_BITS: Final = 4

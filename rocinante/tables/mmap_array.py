@@ -26,6 +26,7 @@ from numpy.typing import DTypeLike, NDArray
 from rocinante.errors import ResourceExhausted
 from rocinante.limits import MIB
 from rocinante.tables.index import HashIndex, count_index_cells
+from rocinante.tables.layout import BLOCK_ROWS
 
 type ArrayAllocator = Callable[[int, DTypeLike], NDArray[Any]]
 """Allocator for a table's arrays, called with an item count and a dtype: either `reserve_array` or a function that
@@ -111,9 +112,6 @@ def _get_mapping(array: NDArray[Any]) -> mmap.mmap:
     if not isinstance(mapping, mmap.mmap):
         raise TypeError("the array is not backed by a memory mapping")
     return mapping
-
-
-BLOCK_ROWS: Final = 64
 
 
 def count_blocks(rows: int) -> int:

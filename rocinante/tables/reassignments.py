@@ -22,14 +22,15 @@ from rocinante.flows.batch import (
 from rocinante.flows.columnar import unpacked
 from rocinante.flows.dtypes import SLOT_BYTES
 from rocinante.flows.filter import unpack_backend
-from rocinante.flows.key import KEY_V4_BYTES, unmap_address
-from rocinante.flows.record import BACKEND_V4, HAS_BACKEND
-from rocinante.flows.value import NARROW_BYTES, unpack_variable_fields, widen_value
+from rocinante.flows.key import unmap_address
+from rocinante.flows.layout import BACKEND_V4, HAS_BACKEND, KEY_V4_BYTES, NARROW_BYTES
+from rocinante.flows.value import unpack_variable_fields, widen_value
 from rocinante.tables.events import FlowChangeEvent
 from rocinante.tables.flow_lookup import BulkFlowLookup, look_up_flows
 from rocinante.tables.flow_rows import ParsedFlowBatch, find_live_rows, iter_batch_keys
 from rocinante.tables.flows import FlowTables
-from rocinante.tables.rows import OVERFLOW, get_slot_deadlines
+from rocinante.tables.layout import OVERFLOW
+from rocinante.tables.rows import get_slot_deadlines
 
 _BACKEND_FLAGS: Final = HAS_BACKEND | BACKEND_V4
 

@@ -13,9 +13,10 @@ from typing import Final
 import numpy as np
 
 from rocinante.flows.batch import Mask
-from rocinante.flows.record import U64_MAX
+from rocinante.flows.layout import U64_MAX
+from rocinante.tables.layout import OVERFLOW
 from rocinante.tables.mmap_array import I64
-from rocinante.tables.rows import OVERFLOW, RowStore
+from rocinante.tables.rows import RowStore
 
 DEADLINE_BYTES: Final = 8
 

@@ -18,8 +18,8 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
+from rocinante.tables.layout import BLOCK_ROWS, FREE, NEVER_MS, OVERFLOW, SUPERSEDED
 from rocinante.tables.mmap_array import (
-    BLOCK_ROWS,
     I64,
     NO_ENTRY,
     U32,
@@ -36,16 +36,7 @@ from rocinante.tables.mmap_array import (
 )
 from rocinante.tables.slot_writer import SlotWriter
 
-FREE: Final = 0
-INLINE: Final = 1
-OVERFLOW: Final = 2
-"""Row state: the flow's value is larger than the slot and is stored out of line."""
-SUPERSEDED: Final = 3
-"""Row state: the flow moved to another origin or ended there, so lookups skip the row. The row is kept as long as its
-datacenter may resend the record. A resent record is ignored unless it is newer than the `updated_ms` in the slot."""
-
-NEVER: Final = np.uint64(0xFFFFFFFFFFFFFFFF)
-"""Deadline of a flow that never expires, and of an empty row."""
+NEVER: Final = np.uint64(NEVER_MS)
 _EXPIRED_DEADLINE: Final = np.uint64(0)
 """Deadline reported for a `SUPERSEDED` row. Its slot stores a different deadline, until which the row is kept."""
 _PREFAULT_DIVISOR: Final = 16

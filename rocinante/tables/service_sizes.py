@@ -10,11 +10,11 @@ from typing import Final
 import numpy as np
 
 from rocinante.flows.batch import RawArray
-from rocinante.flows.key import KEY_V6_BYTES
+from rocinante.flows.layout import KEY_V6_BYTES
 from rocinante.flows.session import LISTING_PORT, SESSION_KEY_PREFIX, SESSION_PORT
 from rocinante.tables import constants
 from rocinante.tables.flow_rows import FlowRowStore, contains_keys
-from rocinante.tables.rows import FREE, SUPERSEDED
+from rocinante.tables.layout import FREE, SUPERSEDED
 
 LISTINGS: Final = b"*"
 """It is not a valid name of a service."""

@@ -11,7 +11,6 @@ from rocinante import limits
 from rocinante.flows import Backend, FlowFilter, FlowRecord, FlowTuple
 from rocinante.flows.batch import encode_single_batch
 from rocinante.flows.field_mask import FieldMask
-from rocinante.flows.key import KEY_V4_BYTES
 from rocinante.flows.session import StatusKind, status_flow
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.state import leases
@@ -70,7 +69,8 @@ def _make_flow_puts(numbers: Iterable[int], updated_ms: int, deadline_ms: int = 
 
 
 def _make_flow_removal(kind: int, number: int, updated_ms: int) -> bytes:
-    return links.encode_link_change(kind, bytes((KEY_V4_BYTES,)) + _pack_keys([number])[0] + updated_ms.to_bytes(8))
+    key = _pack_keys([number])[0]
+    return links.encode_link_change(kind, bytes((len(key),)) + key + updated_ms.to_bytes(8))
 
 
 def _make_stick_batch(numbers: Iterable[int], server_id: int) -> bytes:
@@ -83,7 +83,7 @@ def _make_stick_change(source: str, batch: bytes, stamp: int) -> bytes:
 
 
 def _select_rows(origin: str) -> flows.RowRange:
-    return flows.RowRange(origin=origin, key_bytes=KEY_V4_BYTES, first=0, stop=_ROWS)
+    return flows.RowRange(origin=origin, key_bytes=len(_pack_keys([0])[0]), first=0, stop=_ROWS)
 
 
 class LogScript:

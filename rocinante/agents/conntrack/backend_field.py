@@ -7,10 +7,19 @@ from typing import Final
 
 from rocinante.agents.conntrack.entry import ICMP_ECHO_TYPES, PROTOCOL_OFFSET
 from rocinante.flows import FlowFlag
-from rocinante.flows.record import BACKEND_V4, CLOSED_STATES, HAS_BACKEND, HAS_REPLY, REPLY_V4
-from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, STATE_OFFSET
+from rocinante.flows.layout import (
+    BACKEND_OFFSET,
+    BACKEND_V4,
+    FLAGS_OFFSET,
+    HAS_BACKEND,
+    HAS_REPLY,
+    LOW_FLAGS_OFFSET,
+    NARROW_BYTES,
+    REPLY_V4,
+    STATE_OFFSET,
+)
+from rocinante.flows.record import CLOSED_STATES
 
-_LOW_FLAGS_OFFSET: Final = FLAGS_OFFSET + 1
 _HAS_DNAT: Final = int(FlowFlag.NAT_DST) | HAS_REPLY
 _RELEVANT_FLAGS: Final = _HAS_DNAT | HAS_BACKEND
 _PORT_BYTES: Final = 2
@@ -19,7 +28,7 @@ _PORT_BYTES: Final = 2
 def _lacks_backend(value: bytes) -> bool:
     """Returns whether a record describes an open connection with DNAT, but does not name its backend."""
     return (
-        value[_LOW_FLAGS_OFFSET] & _RELEVANT_FLAGS == _HAS_DNAT
+        value[LOW_FLAGS_OFFSET] & _RELEVANT_FLAGS == _HAS_DNAT
         and value[STATE_OFFSET] not in CLOSED_STATES
         and value[:8] > value[8:16]  # the deadline of a final record is not after its update time
     )
@@ -35,13 +44,13 @@ def add_backend(key: bytes, value: bytes) -> bytes:
     # The ports of an ICMP flow hold the identifier of its query.
     is_icmp = key[PROTOCOL_OFFSET] in ICMP_ECHO_TYPES
     port = bytes(_PORT_BYTES) if is_icmp else value[port_offset : port_offset + _PORT_BYTES]
-    flags = value[_LOW_FLAGS_OFFSET] | HAS_BACKEND | (BACKEND_V4 if value[FLAGS_OFFSET] & REPLY_V4 >> 8 else 0)
+    flags = value[LOW_FLAGS_OFFSET] | HAS_BACKEND | (BACKEND_V4 if value[FLAGS_OFFSET] & REPLY_V4 >> 8 else 0)
     return _replace_backend(value, flags, value[reply_offset : reply_offset + width] + port)
 
 
 def strip_backend(value: bytes) -> bytes:
     """Returns the value without its backend, if that describes the DNAT of a gateway."""
-    flags = value[_LOW_FLAGS_OFFSET]
+    flags = value[LOW_FLAGS_OFFSET]
     if flags & _RELEVANT_FLAGS != _RELEVANT_FLAGS:
         return value
     width = 4 if len(value) == NARROW_BYTES else 16
@@ -50,6 +59,6 @@ def strip_backend(value: bytes) -> bytes:
 
 def _replace_backend(value: bytes, low_flags: int, backend: bytes) -> bytes:
     result = bytearray(value)
-    result[_LOW_FLAGS_OFFSET] = low_flags
+    result[LOW_FLAGS_OFFSET] = low_flags
     result[BACKEND_OFFSET : BACKEND_OFFSET + len(backend)] = backend
     return bytes(result)

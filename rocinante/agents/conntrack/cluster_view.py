@@ -15,8 +15,9 @@ from rocinante.agents.writer import ClientFlowCluster, FlowChangeStream
 from rocinante.client import Client, FlowChange, FlowLookupResult, FlowSelection, PutFlowsResult
 from rocinante.client.catch_up import wait_for_linked_flows
 from rocinante.flows import BatchKind, FlowError, FlowRecord
-from rocinante.flows.batch import FRAME_HEADER, HEADER_BYTES, PAIRS, iter_pairs, peek_header, validate_batch
+from rocinante.flows.batch import PAIRS, iter_pairs, peek_header, validate_batch
 from rocinante.flows.key import GROUP_ZONES
+from rocinante.flows.layout import FRAME_HEADER, HEADER_BYTES
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX
 from rocinante.pb.v1 import flow_pb2
 

@@ -18,8 +18,9 @@ from rocinante.client import FlowLookupResult
 from rocinante.errors import RocinanteError
 from rocinante.flows import iter_pairs, validate_batch
 from rocinante.flows.extensions import read_cut_time_ms
+from rocinante.flows.layout import STATE_OFFSET
 from rocinante.flows.record import CLOSED_STATES
-from rocinante.flows.value import STATE_OFFSET, times_ms
+from rocinante.flows.value import times_ms
 from rocinante.limits import FLOW_LOOKUP_KEYS_MAX, GRPC_MESSAGE_BYTES_MAX
 
 

@@ -25,7 +25,8 @@ from rocinante.agents.conntrack.record_conversion import (
 )
 from rocinante.agents.conntrack.traffic import TrafficObserver
 from rocinante.agents.conntrack.write_queue import WriteQueue
-from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
+from rocinante.flows.layout import STATE_OFFSET, WIDE_BYTES
+from rocinante.flows.value import times_ms
 
 
 class Copies:

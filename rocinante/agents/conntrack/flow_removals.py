@@ -34,8 +34,9 @@ from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.agents.conntrack.traffic import Carrier, TrafficObserver
 from rocinante.agents.conntrack.write_queue import WriteQueue
 from rocinante.flows.extensions import read_cut_time_ms
+from rocinante.flows.layout import STATE_OFFSET
 from rocinante.flows.record import CLOSED_STATES
-from rocinante.flows.value import STATE_OFFSET, times_ms
+from rocinante.flows.value import times_ms
 
 _IMMINENT_EXPIRY_MS = 5_000
 """The end of a closed connection is not written if its record expires within this time anyway. A record in TIME_WAIT

@@ -33,8 +33,9 @@ from rocinante.agents.conntrack.record_conversion import (
 )
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, read_cut_time_ms, read_extensions
+from rocinante.flows.layout import STATE_OFFSET, WIDE_BYTES
 from rocinante.flows.record import CLOSED_STATES
-from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
+from rocinante.flows.value import times_ms
 
 _UNREPLIED_STATES: Final = frozenset({int(TcpState.SYN_SENT), int(TcpState.SYN_SENT2)})
 """TCP states in which conntrack drops the packets of an established connection."""

@@ -48,8 +48,9 @@ from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.traffic import TrafficObserver
 from rocinante.agents.conntrack.write_queue import WriteQueue
+from rocinante.flows.layout import STATE_OFFSET, WIDE_BYTES
 from rocinante.flows.record import CLOSED_STATES
-from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
+from rocinante.flows.value import times_ms
 
 _OPEN_STATES: Final = range(ESTABLISHED, TIME_WAIT)
 """The states after the handshake in which at least one side can still send."""

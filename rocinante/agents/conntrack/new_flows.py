@@ -30,8 +30,9 @@ from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.agents.conntrack.traffic import TrafficObserver
 from rocinante.agents.conntrack.write_queue import WriteQueue
 from rocinante.flows.extensions import read_cut_time_ms
+from rocinante.flows.layout import STATE_OFFSET, WIDE_BYTES
 from rocinante.flows.record import CLOSED_STATES
-from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
+from rocinante.flows.value import times_ms
 
 _HANDSHAKE_EVENTS: Final = 2
 """The number of events that an untracked connection can cause before it is assured."""

@@ -11,8 +11,9 @@ from rocinante.agents.conntrack.flow_table import FlowTable
 from rocinante.agents.conntrack.record_conversion import get_counters
 from rocinante.agents.conntrack.traffic import Carrier, TrafficObserver
 from rocinante.agents.conntrack.write_queue import WriteQueue
+from rocinante.flows.layout import STATE_OFFSET
 from rocinante.flows.record import CLOSED_STATES
-from rocinante.flows.value import STATE_OFFSET, times_ms
+from rocinante.flows.value import times_ms
 
 
 class _Orphan(NamedTuple):

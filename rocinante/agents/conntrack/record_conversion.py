@@ -31,19 +31,22 @@ from rocinante.agents.conntrack.entry import (
 from rocinante.flows import BatchKind, FlowFlag, TcpState
 from rocinante.flows.batch import build_batch, build_variable_length_batch
 from rocinante.flows.extensions import ExtensionKind, Extensions, pack_extensions, read_extensions
-from rocinante.flows.key import KEY_V4, KEY_V6
-from rocinante.flows.record import BACKEND_V4, CLOSED_STATES, HAS_REPLY, REPLY_V4, REVERSED
-from rocinante.flows.value import (
+from rocinante.flows.layout import (
+    BACKEND_V4,
     FLAGS_OFFSET,
+    HAS_REPLY,
+    KEY_V4,
+    KEY_V6,
     NARROW_BYTES,
     NARROW_LAYOUT,
+    REPLY_V4,
+    REVERSED,
     STATE_OFFSET,
     WIDE_BYTES,
     WIDE_LAYOUT,
-    append_variable_fields,
-    times_ms,
-    widen_value,
 )
+from rocinante.flows.record import CLOSED_STATES
+from rocinante.flows.value import append_variable_fields, times_ms, widen_value
 
 _IPV4_FLAGS: Final = REPLY_V4 | BACKEND_V4
 """Flags that mark IPv4 addresses in a wide value. Each is two bits above the presence flag of its field."""

@@ -16,8 +16,9 @@ from rocinante.agents.conntrack.backend_field import strip_backend
 from rocinante.agents.conntrack.record_conversion import make_end_record, with_state
 from rocinante.flows import TcpState, iter_pairs, validate_batch
 from rocinante.flows.extensions import ExtensionKind, read_cut_time_ms, read_extensions
+from rocinante.flows.layout import STATE_OFFSET, WIDE_BYTES
 from rocinante.flows.record import CLOSED_STATES
-from rocinante.flows.value import STATE_OFFSET, WIDE_BYTES, times_ms
+from rocinante.flows.value import times_ms
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX
 
 _RETAINED_ORIGIN: Final = ""

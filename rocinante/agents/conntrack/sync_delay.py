@@ -10,8 +10,8 @@ from rocinante.agents.conntrack.entry import ASSURED, PROTOCOL_OFFSET, TCP
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.record_conversion import STICKY_FLAGS_OFFSET
+from rocinante.flows.layout import STATE_OFFSET
 from rocinante.flows.record import CLOSED_STATES
-from rocinante.flows.value import STATE_OFFSET
 
 
 class SyncDelay:

@@ -18,7 +18,7 @@ from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.sysctl import KernelTimeouts
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
 from rocinante.flows import TcpState
-from rocinante.flows.value import STATE_OFFSET
+from rocinante.flows.layout import STATE_OFFSET
 
 _NO_STATE: Final = int(TcpState.NONE)
 

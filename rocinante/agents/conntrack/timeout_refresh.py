@@ -25,7 +25,7 @@ from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.record_conversion import record_to_entry
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, unpack_extensions
-from rocinante.flows.value import WIDE_BYTES
+from rocinante.flows.layout import WIDE_BYTES
 
 _CHECKS_PER_TIMEOUT: Final = 3
 """Number of checks per default timeout, which allows two of them to be late."""

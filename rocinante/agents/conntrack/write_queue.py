@@ -20,8 +20,9 @@ from rocinante.agents.conntrack.record_conversion import (
 )
 from rocinante.agents.conntrack.traffic import TrafficObserver
 from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, mark_as_cut
+from rocinante.flows.layout import STATE_OFFSET
 from rocinante.flows.record import CLOSED_STATES
-from rocinante.flows.value import STATE_OFFSET, times_ms
+from rocinante.flows.value import times_ms
 
 
 class WriteQueue:

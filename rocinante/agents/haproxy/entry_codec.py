@@ -12,11 +12,17 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from rocinante.agents.haproxy import constants
+from rocinante.agents.haproxy.layout import FIELD_NUMBER, FIELD_RATE_AGE, FIELD_SERVER
 from rocinante.stick_tables import Column, KeyType, Shape, StickError, StickTable, encode_data
+from rocinante.stick_tables.layout import SINGLE_BYTE_LIMIT
 from rocinante.stick_tables.table import SERVER_COLUMNS
-from rocinante.stick_tables.varint import SINGLE_BYTE_LIMIT, read_varint, varint
+from rocinante.stick_tables.varint import read_varint, varint
 
-_FIELDS_BY_SHAPE: Final = {Shape.NUMBER: b"n", Shape.RATE: b"rnn", Shape.TEXT: b"s"}
+_FIELDS_BY_SHAPE: Final = {
+    Shape.NUMBER: bytes((FIELD_NUMBER,)),
+    Shape.RATE: bytes((FIELD_RATE_AGE, FIELD_NUMBER, FIELD_NUMBER)),
+    Shape.TEXT: bytes((FIELD_SERVER,)),
+}
 _RATE_AGING_DIVISOR: Final = 100
 """Rates are adjusted for age once an entry is older than their period divided by this number."""
 _NO_SERVER: Final = b"\x00"

@@ -16,10 +16,11 @@ from numpy.typing import NDArray
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.packed_entries import PackedEntries
 from rocinante.stick_tables import KeyType, StickTable
-from rocinante.stick_tables.batch import DELETED_LENGTH
+from rocinante.stick_tables.layout import DELETED_LENGTH
 from rocinante.stick_tables.packed_bytes import PackedBytes, estimate_data_bytes, key_width
+from rocinante.tables.layout import FREE, OVERFLOW
 from rocinante.tables.mmap_array import I64
-from rocinante.tables.rows import FREE, OVERFLOW, RawArray, RowChunk, RowStore, find_last_occurrences
+from rocinante.tables.rows import RawArray, RowChunk, RowStore, find_last_occurrences
 
 ReplicaEntry = tuple[bytes | None, int, int, int]
 """An entry of a table replica: (data, or None if cleared; write time by this agent's clock; change number; the

@@ -10,18 +10,18 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
 
-from rocinante.agents.haproxy import constants
+from rocinante.agents.haproxy import constants, layout
 from rocinante.agents.haproxy.entry_codec import EntryLayout, ServerNameDecoder, get_entry_layout
+from rocinante.agents.haproxy.layout import CLASS_STICK_TABLE, U32_MAX
 from rocinante.agents.haproxy.packed_entries import collect_entries
 from rocinante.agents.haproxy.update_codec import decode_updates
 from rocinante.stick_tables import KeyType, StickError, StickTable, read_table
 from rocinante.stick_tables.constants import KEY_BYTES_MAX, NAME_BYTES_MAX
-from rocinante.stick_tables.varint import SINGLE_BYTE_LIMIT, read_varint, varint
+from rocinante.stick_tables.layout import SINGLE_BYTE_LIMIT
+from rocinante.stick_tables.varint import read_varint, varint
 
 CLASS_CONTROL: Final = 0
 CLASS_ERROR: Final = 1
-CLASS_STICK_TABLE: Final = 10
-"""Frame class of stick table messages. The other classes are `CLASS_CONTROL` and `CLASS_ERROR`."""
 RESYNC_REQUEST: Final = b"\x00\x00"
 """Control frame that requests a full resync from the peer."""
 RESYNC_FINISHED: Final = b"\x00\x01"
@@ -31,8 +31,6 @@ RESYNC_PARTIAL: Final = b"\x00\x02"
 RESYNC_CONFIRM: Final = b"\x00\x03"
 HEARTBEAT: Final = b"\x00\x04"
 FIRST_TYPE_WITH_BODY: Final = 0x80
-U32_MAX: Final = 0xFFFF_FFFF
-"""Highest update ID. IDs wrap around to 0 after it."""
 _HALF_ID_RANGE: Final = 0x8000_0000
 _LENGTH_BYTES_MAX: Final = 4
 """Number of bytes that the length field of the largest frame occupies."""
@@ -41,14 +39,14 @@ _LENGTH_BYTES_MAX: Final = 4
 class StickFrameType(IntEnum):
     """Types of the stick table messages in HAProxy's peers protocol."""
 
-    UPDATE = 0x80
-    INCREMENTAL_UPDATE = 0x81
+    UPDATE = layout.UPDATE
+    INCREMENTAL_UPDATE = layout.INCREMENTAL_UPDATE
     """An update without an explicit ID. Its ID is that of the previous update plus one."""
     DEFINE = 0x82
     SWITCH = 0x83
     ACK = 0x84
-    TIMED_UPDATE = 0x85
-    INCREMENTAL_TIMED_UPDATE = 0x86
+    TIMED_UPDATE = layout.TIMED_UPDATE
+    INCREMENTAL_TIMED_UPDATE = layout.INCREMENTAL_TIMED_UPDATE
 
 
 class PeersProtocolError(ValueError):

@@ -33,8 +33,9 @@ import re
 from collections.abc import Container, Mapping, Set
 from typing import Final
 
+from rocinante.agents.haproxy.layout import U32_MAX
 from rocinante.agents.haproxy.peer import HaproxyPeer, HaproxyStartupKind, TableSyncProgress
-from rocinante.agents.haproxy.protocol import U32_MAX, AnnouncedTable, PushedUpdates, is_update_id_at_or_after
+from rocinante.agents.haproxy.protocol import AnnouncedTable, PushedUpdates, is_update_id_at_or_after
 from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.stick_tables import decode_data
 

@@ -12,7 +12,8 @@ all tables."""
 from collections.abc import Mapping
 from typing import Final
 
-from rocinante.agents.haproxy.protocol import RESYNC_CONFIRM, RESYNC_REQUEST, U32_MAX, PushedUpdates, encode_ack
+from rocinante.agents.haproxy.layout import U32_MAX
+from rocinante.agents.haproxy.protocol import RESYNC_CONFIRM, RESYNC_REQUEST, PushedUpdates, encode_ack
 
 TABLES_PER_SCAN: Final = 200
 """Default value of HAProxy's `tune.peers.max-updates-at-once`."""

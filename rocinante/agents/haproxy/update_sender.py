@@ -22,13 +22,9 @@ from numpy.typing import NDArray
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.entry_codec import ServerNameEncoder
 from rocinante.agents.haproxy.entry_store import PaddedEntries, ReplicaEntry
+from rocinante.agents.haproxy.layout import U32_MAX
 from rocinante.agents.haproxy.peer import HaproxyPeer, TableSyncProgress
-from rocinante.agents.haproxy.protocol import (
-    RESYNC_FINISHED,
-    U32_MAX,
-    encode_table_definition,
-    is_update_id_at_or_after,
-)
+from rocinante.agents.haproxy.protocol import RESYNC_FINISHED, encode_table_definition, is_update_id_at_or_after
 from rocinante.agents.haproxy.tables import TableReplica
 from rocinante.agents.haproxy.update_codec import encode_updates
 from rocinante.stick_tables import table_bytes

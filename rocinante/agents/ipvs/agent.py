@@ -36,7 +36,7 @@ from rocinante.agents.writer import ClientFlowCluster, ClusterWriter, FlowChange
 from rocinante.client import Client, EventKind, FlowLookupResult, FlowSelection
 from rocinante.flows import BatchKind, format_address
 from rocinante.flows.batch import build_batch
-from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
+from rocinante.flows.layout import KEY_V4_BYTES, KEY_V6_BYTES
 
 _DATAGRAM_BYTES_MAX: Final = 0xFFFF
 

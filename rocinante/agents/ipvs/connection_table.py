@@ -55,7 +55,8 @@ from rocinante.agents.ipvs.services import RealServer, Services
 from rocinante.flows import BatchKind, TcpState, iter_pairs, validate_batch
 from rocinante.flows.extensions import read_cut_time_ms
 from rocinante.flows.key import PROTOCOL_UDP
-from rocinante.flows.value import STATE_OFFSET, times_ms
+from rocinante.flows.layout import STATE_OFFSET
+from rocinante.flows.value import times_ms
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX
 
 # Timestamps are big endian, so their bytes compare like their numbers.

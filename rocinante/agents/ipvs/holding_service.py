@@ -23,7 +23,7 @@ from rocinante.agents.ipvs.record_conversion import PROTOCOL_FWMARK, is_open, re
 from rocinante.agents.ipvs.services import VirtualService
 from rocinante.agents.ipvs.sync_protocol import ENTRY_LAYOUTS, METHOD_DIRECT
 from rocinante.flows import TcpState
-from rocinante.flows.value import STATE_OFFSET
+from rocinante.flows.layout import STATE_OFFSET
 
 ENTRIES_PER_CONNECTION_MAX: Final = 3
 _MARK_BASE: Final = 1 << 30

@@ -25,9 +25,19 @@ from rocinante.agents.ipvs.sync_protocol import (
     SyncEntry,
 )
 from rocinante.flows import FlowFlag, TcpState
-from rocinante.flows.key import KEY_V4, KEY_V4_BYTES, KEY_V6, PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP
-from rocinante.flows.record import BACKEND_V4, HAS_BACKEND, REVERSED
-from rocinante.flows.value import BACKEND_OFFSET, NARROW_BYTES, STATE_OFFSET, WIDE_BYTES
+from rocinante.flows.key import PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP
+from rocinante.flows.layout import (
+    BACKEND_OFFSET,
+    BACKEND_V4,
+    HAS_BACKEND,
+    KEY_V4,
+    KEY_V4_BYTES,
+    KEY_V6,
+    NARROW_BYTES,
+    REVERSED,
+    STATE_OFFSET,
+    WIDE_BYTES,
+)
 
 FlowPair = tuple[bytes, bytes]
 """The packed key and value of a flow record."""

@@ -31,8 +31,8 @@ from rocinante.client.key_types import EventKind
 from rocinante.client.types import FlowEntry
 from rocinante.errors import OutOfRange, RocinanteError
 from rocinante.flows import FlowTuple, format_endpoint, iter_pairs, unpack_record, validate_batch
+from rocinante.flows.layout import WIDE_BYTES
 from rocinante.flows.session import label_flow
-from rocinante.flows.value import WIDE_BYTES
 
 if TYPE_CHECKING:
     from rocinante.client import Client, FlowChange

@@ -7,8 +7,8 @@ from typing import Final, NamedTuple
 
 from rocinante.client.affinity.assignment import FlowAssignment
 from rocinante.flows import Backend, FlowRecord, FlowTuple
-from rocinante.flows.batch import FRAME_HEADER, BatchKind, build_batch, encode_record
-from rocinante.flows.key import KEY_V4_BYTES
+from rocinante.flows.batch import BatchKind, build_batch, encode_record
+from rocinante.flows.layout import FRAME_HEADER, KEY_V4_BYTES
 from rocinante.formats.protobuf_wire import encode_tag, encode_varint
 from rocinante.pb.v1.flow_pb2 import UpdateFlowsRequest
 

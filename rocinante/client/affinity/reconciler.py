@@ -42,8 +42,8 @@ from rocinante.client.affinity.states import (
 from rocinante.client.affinity.stored import StoredAssignment
 from rocinante.client.affinity.table import AssignmentTable, MirrorLookup, iter_batches
 from rocinante.flows import Backend
-from rocinante.flows.batch import HEADER_BYTES
-from rocinante.flows.value import NARROW_BYTES, times_ms
+from rocinante.flows.layout import HEADER_BYTES, NARROW_BYTES
+from rocinante.flows.value import times_ms
 from rocinante.pb.v1.flow_pb2 import UpdateFlowsResponse
 from rocinante.runtime_env import RuntimeEnv
 

@@ -8,8 +8,8 @@ from rocinante.client.flow_lookup import FlowLookupResult
 from rocinante.flows import Backend, unpack_record
 from rocinante.flows.filter import unpack_backend
 from rocinante.flows.key import unmap_address
-from rocinante.flows.record import REVERSED
-from rocinante.flows.value import FLAGS_OFFSET, times_ms
+from rocinante.flows.layout import FLAGS_OFFSET, REVERSED
+from rocinante.flows.value import times_ms
 
 _SHARED_BACKENDS_MAX: Final = 4096
 

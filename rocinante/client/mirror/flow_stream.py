@@ -29,15 +29,14 @@ from rocinante.client.transport import ClientResponseStream
 from rocinante.client.types import FlowChange
 from rocinante.errors import OutOfRange, RocinanteError
 from rocinante.flows import PAIRS, columnar
-from rocinante.flows.batch import HEADER_BYTES, build_batch
+from rocinante.flows.batch import build_batch
+from rocinante.flows.layout import HEADER_BYTES, KIND_OFFSET
 from rocinante.formats.flow_messages import filter_from_message
 from rocinante.limits import GRPC_MESSAGE_BYTES_MAX
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tables.events import FlowKeyBuffer
 
 _WATCH_STATE: Final = flow_pb2.WatchFlowsResponse.State
-_KIND_OFFSET: Final = 5
-"""The position of the kind in a batch header."""
 _RELOAD_FRACTION: Final = 0.9
 """After an overflow, the table must shrink to this fraction of the flows that did not fit."""
 FlowChangeList = list[FlowChange]
@@ -356,7 +355,7 @@ def group_mergeable_events(events: Iterable[flow_pb2.FlowEvent]) -> Iterator[Flo
     for event in events:
         batch = event.batch
         size += len(batch)
-        kind = batch[_KIND_OFFSET] if batch else 0
+        kind = batch[KIND_OFFSET] if batch else 0
         key = (event.origin, kind) if kind in PAIRS else None
         if group and (key is None or key != previous_key or size > MIRROR_APPLY_BYTES_MAX):
             yield group
@@ -371,6 +370,6 @@ def merge_batches(batches: list[bytes]) -> bytes:
     """Concatenates encoded flow batches with the same fixed-width record format into one batch."""
     if len(batches) == 1:
         return batches[0]
-    kind = batches[0][_KIND_OFFSET]
+    kind = batches[0][KIND_OFFSET]
     payloads = [memoryview(batch)[HEADER_BYTES:] for batch in batches]
     return build_batch(kind, sum(map(len, payloads)) // PAIRS[kind].size, payloads)

@@ -11,7 +11,7 @@ from rocinante.client.mirror.table import MirrorTable
 from rocinante.flows import BatchKind, FlowFilter, iter_pairs, validate_batch
 from rocinante.flows.batch import build_batch, build_variable_length_batch
 from rocinante.flows.dtypes import SLOT_BYTES
-from rocinante.flows.key import KEY_V4_BYTES
+from rocinante.flows.layout import KEY_V4_BYTES
 from rocinante.limits import FLOW_BATCH_RECORDS_MAX, FLOW_LIST_RECORDS_MAX, GRPC_MESSAGE_BYTES_MAX
 from rocinante.pb.v1.flow_pb2 import FlowEvent
 from rocinante.tables.events import FlowKeyBuffer

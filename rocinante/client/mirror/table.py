@@ -32,10 +32,17 @@ from rocinante.flows import (
 )
 from rocinante.flows.batch import BatchInfo, BatchKind, split_payload, view_value_fields
 from rocinante.flows.filter import unpack_backend
-from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES, unmap_address
+from rocinante.flows.key import unmap_address
+from rocinante.flows.layout import (
+    BACKEND_OFFSET,
+    KEY_V4_BYTES,
+    KEY_V6_BYTES,
+    LOW_FLAGS_OFFSET,
+    NARROW_BYTES,
+)
 from rocinante.flows.matching import filter_batch, match_records
 from rocinante.flows.record import FlowFlag
-from rocinante.flows.value import BACKEND_OFFSET, FLAGS_OFFSET, NARROW_BYTES, times_ms
+from rocinante.flows.value import times_ms
 from rocinante.limits import FLOW_BATCH_RECORDS_MAX, FLOW_LOOKUP_KEYS_MAX, GRPC_MESSAGE_BYTES_MAX
 from rocinante.tables.events import FlowChangeKind
 from rocinante.tables.flow_reads import AppliedPosition, FlowReadMixin
@@ -43,7 +50,6 @@ from rocinante.tables.flow_rows import FlowRowStore, ParsedFlowBatch, group_by_k
 from rocinante.tables.flows import FlowTables
 
 _IPV4_BACKEND_STRUCT: Final = struct.Struct(">4sH")
-_LOW_FLAGS_OFFSET: Final = FLAGS_OFFSET + 1
 _HAS_BACKEND: Final = int(FlowFlag.HAS_BACKEND)
 
 
@@ -78,7 +84,7 @@ class MirroredFlow(FlowEntry):
     def backend(self) -> Backend | None:
         """The flow's backend, read without decoding the full record."""
         value: bytes = self._value  # type: ignore[attr-defined]
-        if len(value) == NARROW_BYTES and value[_LOW_FLAGS_OFFSET] & _HAS_BACKEND:
+        if len(value) == NARROW_BYTES and value[LOW_FLAGS_OFFSET] & _HAS_BACKEND:
             return Backend._make(_IPV4_BACKEND_STRUCT.unpack_from(value, BACKEND_OFFSET))
         endpoint = unpack_backend(value)
         return None if endpoint is None else Backend(unmap_address(endpoint[0]), endpoint[1])

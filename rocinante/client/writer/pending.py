@@ -32,13 +32,8 @@ from rocinante.flows import (
     unpacked,
     validate_batch,
 )
-from rocinante.flows.batch import (
-    HEADER_BYTES,
-    build_batch,
-    build_variable_length_batch,
-    encode_record,
-)
-from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
+from rocinante.flows.batch import build_batch, build_variable_length_batch, encode_record
+from rocinante.flows.layout import HEADER_BYTES, KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.limits import (
     FLOW_APPLICATION_DATA_BYTES_MAX,
     FLOW_BACKEND_NAME_BYTES_MAX,

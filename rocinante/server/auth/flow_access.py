@@ -16,7 +16,8 @@ from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend, FlowError, FlowFilter, iter_pairs, unpacked
 from rocinante.flows.batch import BatchInfo, BatchKind, Buffer, peek_header
 from rocinante.flows.filter import NetworkPrefix, unpack_backend
-from rocinante.flows.key import KEY_V6_BYTES, unmap_address
+from rocinante.flows.key import unmap_address
+from rocinante.flows.layout import KEY_V6_BYTES
 from rocinante.flows.matching import zones_in_batch
 from rocinante.flows.session import (
     LISTING_PORT,

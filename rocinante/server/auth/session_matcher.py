@@ -8,10 +8,9 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import NamedTuple
 
-from rocinante.flows.batch import HEADER_BYTES, MAGIC, VERSION, BatchKind, Buffer
-from rocinante.flows.key import KEY_V6_BYTES
+from rocinante.flows.batch import MAGIC, VERSION, BatchKind, Buffer
+from rocinante.flows.layout import HEADER_BYTES, KEY_V6_BYTES, WIDE_BYTES
 from rocinante.flows.session import build_session_key_pattern
-from rocinante.flows.value import WIDE_BYTES
 from rocinante.server.auth import constants
 
 

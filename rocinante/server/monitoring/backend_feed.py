@@ -14,9 +14,9 @@ from typing import Final
 
 from rocinante.backends.index import StatusIndex
 from rocinante.flows import FlowFilter, iter_pairs
-from rocinante.flows.batch import HEADER_BYTES, PAIRS, BatchInfo, BatchKind, peek_header
+from rocinante.flows.batch import PAIRS, BatchInfo, BatchKind, peek_header
 from rocinante.flows.columnar import PACKED_V6, ColumnarBatch
-from rocinante.flows.key import KEY_V6_BYTES
+from rocinante.flows.layout import HEADER_BYTES, KEY_V6_BYTES, KIND_OFFSET, PROTOCOL_OFFSET
 from rocinante.flows.session import (
     LISTING_PORT,
     SESSION_KEY_PREFIX,
@@ -38,8 +38,6 @@ _RECORDS: Final = FlowFilter(
 )
 _RECORD_PORT: Final = re.compile(b"[%c-%c]" % (LISTING_PORT, max(StatusKind)))
 """Matches the last byte of a record's key."""
-_KIND_OFFSET: Final = 5
-_PROTOCOL_OFFSET: Final = 3
 
 
 class StatusFeed:
@@ -133,7 +131,7 @@ def find_record_keys(change: FlowChangeEvent) -> Sequence[bytes]:
     """Returns the keys of the listings and status records that a change writes or removes."""
     if not (batch := change.raw_batch):
         return _select_keys(change.keys.packed, 0, KEY_V6_BYTES) if change.keys.key_bytes == KEY_V6_BYTES else ()
-    kind = batch[_KIND_OFFSET]
+    kind = batch[KIND_OFFSET]
     if kind == BatchKind.V6:
         return _select_keys(bytes(batch), HEADER_BYTES, PAIRS[kind].size)
     if kind == PACKED_V6:
@@ -147,7 +145,7 @@ def find_record_keys(change: FlowChangeEvent) -> Sequence[bytes]:
 def _select_keys(records: bytes, start: int, stride: int) -> Sequence[bytes]:
     """Returns the matching keys of fixed-width records. Connections have another protocol, and sessions have port 0."""
     ports = records[start + KEY_V6_BYTES - 1 :: stride]
-    if ports.count(0) == len(ports) or SESSION_PROTOCOL not in records[start + _PROTOCOL_OFFSET :: stride]:
+    if ports.count(0) == len(ports) or SESSION_PROTOCOL not in records[start + PROTOCOL_OFFSET :: stride]:
         return ()
     offsets = (start + match.start() * stride for match in _RECORD_PORT.finditer(ports))
     keys = (records[offset : offset + KEY_V6_BYTES] for offset in offsets)

@@ -15,9 +15,10 @@ from numpy.typing import NDArray
 from rocinante.flows import FlowRecord, TcpState, format_endpoint, unpack_record
 from rocinante.flows.dtypes import KEY_DTYPES, VALUE_DTYPES
 from rocinante.flows.key import PROTOCOL_NAMES, format_address
+from rocinante.flows.layout import WIDE_BYTES
 from rocinante.flows.record import FlowFlag
 from rocinante.flows.session import SESSION_PROTOCOL, label_session
-from rocinante.flows.value import WIDE_BYTES, unpack_variable_fields
+from rocinante.flows.value import unpack_variable_fields
 from rocinante.formats.health import ClientTraffic, TopTalker, TrafficSummary
 from rocinante.state.machine import StateMachine
 from rocinante.tables.aggregation import FlowSample

@@ -13,7 +13,7 @@ from rocinante.flows.batch import (
     build_variable_length_batches,
     view_value_fields,
 )
-from rocinante.flows.record import U64_MAX
+from rocinante.flows.layout import U64_MAX
 from rocinante.state.cluster_versions import ClusterVersion
 from rocinante.state.datacenter_links.commands import (
     EXPIRED_KIND,
@@ -53,11 +53,12 @@ from rocinante.tables.flow_rows import (
     parse_batch,
 )
 from rocinante.tables.flows import FlowTables
+from rocinante.tables.layout import OVERFLOW, SUPERSEDED
 from rocinante.tables.mmap_array import I64, U64
 from rocinante.tables.reassignments import ReassignmentDetector, write_batch
 from rocinante.tables.record_copies import mask_outlived_rows
 from rocinante.tables.replication_history import EpochPosition
-from rocinante.tables.rows import NEVER, OVERFLOW, SUPERSEDED, RawArray, RowStore
+from rocinante.tables.rows import NEVER, RawArray, RowStore
 
 _TAKEOVER_BATCH_RECORDS: Final = 32_768
 """Maximum number of flows per batch in a takeover. This many IPv6 flows just fit into one batch."""

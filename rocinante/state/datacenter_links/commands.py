@@ -34,8 +34,9 @@ import numpy as np
 from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, check_records, validate_batch
-from rocinante.flows.batch import HEADER, Buffer, Mask, RawArray
+from rocinante.flows.batch import Buffer, Mask, RawArray
 from rocinante.flows.columnar import unpacked
+from rocinante.flows.layout import HEADER
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, ClusterVersion
 from rocinante.state.replicated_keys.writes import STAMP_MS_MAX, ReplicatedKeyFrame, encode_key_frame
 from rocinante.state.stick_tables.commands import StickTableChange

@@ -11,8 +11,9 @@ from typing import Final
 import numpy as np
 from zlib_ng.zlib_ng import crc32
 
+from rocinante.tables.layout import FREE, SUPERSEDED
 from rocinante.tables.mmap_array import U64
-from rocinante.tables.rows import FREE, SUPERSEDED, FrozenRowView, RawArray, RowChunk, RowStore, get_slot_deadlines
+from rocinante.tables.rows import FrozenRowView, RawArray, RowChunk, RowStore, get_slot_deadlines
 
 BUCKETS: Final = 1024
 STEP_ROWS: Final = 4096

@@ -17,9 +17,10 @@ import numpy as np
 from rocinante import limits
 from rocinante.errors import InvalidArgument, NotFound, OutOfRange
 from rocinante.flows import packed, payload
-from rocinante.flows.batch import HEADER, BatchKind, Mask, build_fixed_width_batch, split_payload
+from rocinante.flows.batch import BatchKind, Mask, build_fixed_width_batch, split_payload
 from rocinante.flows.columnar import is_columnar
 from rocinante.flows.dtypes import FIXED_KINDS, PACKED_KINDS, SLOT_BYTES
+from rocinante.flows.layout import HEADER
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.state.constants import KV_CHUNK_KEYS
 from rocinante.state.datacenter_links.commands import (
@@ -50,9 +51,10 @@ from rocinante.tables.flow_commands import KEY_LENGTHS, RowRange
 from rocinante.tables.flow_reads import RemovalScanPage
 from rocinante.tables.flow_rows import contains_keys
 from rocinante.tables.flows import FlowTables
+from rocinante.tables.layout import OVERFLOW, SUPERSEDED
 from rocinante.tables.mmap_array import I64, changed_since
 from rocinante.tables.replication_history import ReplicaInfo
-from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RawArray, RowStore, find_last_occurrences
+from rocinante.tables.rows import RawArray, RowStore, find_last_occurrences
 
 
 class StickTableExportChunk(NamedTuple):

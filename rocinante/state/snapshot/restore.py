@@ -31,8 +31,9 @@ from rocinante.tables.datacenter_links import LinkImportState, LinkPosition
 from rocinante.tables.duplicate_flows import DuplicateFlowCounter
 from rocinante.tables.flow_commands import KEY_LENGTHS, decode_origin, decode_prefixed_bytes
 from rocinante.tables.flow_rows import ROWS_MAX, FlowRowStore, FlowTable
+from rocinante.tables.layout import OVERFLOW, SUPERSEDED
 from rocinante.tables.replication_history import EpochPosition, decode_history, decode_positions
-from rocinante.tables.rows import OVERFLOW, SUPERSEDED, RowChunk, RowStore
+from rocinante.tables.rows import RowChunk, RowStore
 
 _ROW_FLAG_TAGS: Final = (Tag.STALE_FLAGS, Tag.EXPLICIT_DEADLINES)
 _TAGS_AFTER_META: Final = frozenset(tag for tag in Tag if tag > Tag.END) - {*_ROW_FLAG_TAGS, Tag.STICK}

@@ -19,8 +19,9 @@ from rocinante.state.stick_tables.rows import (
 )
 from rocinante.stick_tables import StickTable
 from rocinante.stick_tables.packed_bytes import key_width
+from rocinante.tables.layout import SUPERSEDED
 from rocinante.tables.mmap_array import I64, U64
-from rocinante.tables.rows import SUPERSEDED, RawArray, find_last_occurrences
+from rocinante.tables.rows import RawArray, find_last_occurrences
 
 _TICK_MS: Final = 4
 """Resolution of the write order after a clear. All ticks fit in the first eighth of `CLEAR_STAMP_STEP_US`, by which

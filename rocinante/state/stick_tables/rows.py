@@ -26,10 +26,12 @@ from rocinante.errors import InvalidArgument
 from rocinante.state.stick_tables import constants
 from rocinante.stick_tables import KeyType, StickTable
 from rocinante.stick_tables import constants as stick_constants
-from rocinante.stick_tables.batch import DELETED_LENGTH, USE_TABLE_TTL, StickEntryColumns, measure_lengths
+from rocinante.stick_tables.batch import USE_TABLE_TTL, StickEntryColumns, measure_lengths
+from rocinante.stick_tables.layout import DELETED_LENGTH
 from rocinante.stick_tables.packed_bytes import estimate_data_bytes, gather_bytes, key_width, scatter_bytes
+from rocinante.tables.layout import INLINE, OVERFLOW, SUPERSEDED
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentLogEntry
-from rocinante.tables.rows import INLINE, NEVER, OVERFLOW, SUPERSEDED, RawArray, RowStore, find_last_occurrences
+from rocinante.tables.rows import NEVER, RawArray, RowStore, find_last_occurrences
 
 ROWS_MAX: Final = constants.ENTRIES_MAX + stick_constants.BATCH_ENTRIES_MAX
 SLOT_HEADER_BYTES: Final = 18

@@ -40,7 +40,6 @@ from rocinante.state.stick_tables.rows import (
 )
 from rocinante.stick_tables import StickError, StickTable
 from rocinante.stick_tables.batch import (
-    DELETED_LENGTH,
     USE_TABLE_TTL,
     Buffer,
     StickEntryColumns,
@@ -48,9 +47,11 @@ from rocinante.stick_tables.batch import (
     encode_stick_columns,
 )
 from rocinante.stick_tables.constants import DATA_BYTES_MAX
+from rocinante.stick_tables.layout import DELETED_LENGTH
 from rocinante.tables.flow_commands import decode_prefixed_bytes, encode_prefixed_bytes
+from rocinante.tables.layout import SUPERSEDED
 from rocinante.tables.mmap_array import I64, NO_ENTRY, U64, CurrentLogEntry
-from rocinante.tables.rows import SUPERSEDED, FrozenRowView, RawArray, RowStore
+from rocinante.tables.rows import FrozenRowView, RawArray, RowStore
 
 _REISSUE_BATCH_ENTRIES: Final = 512
 """This many entries of any size fit in one batch."""

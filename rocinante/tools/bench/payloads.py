@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 
 from rocinante.errors import InvalidArgument
 from rocinante.flows import packed
-from rocinante.flows.batch import HEADER_BYTES as HEADER_BYTES  # re-exported for callers that split batches
 from rocinante.flows.columnar import column_base_offset, is_columnar
-from rocinante.flows.key import KEY_V4_BYTES, KEY_V6_BYTES
+from rocinante.flows.layout import HEADER_BYTES as HEADER_BYTES
+from rocinante.flows.layout import KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, WRITER_PACK_RECORDS_MIN
 from rocinante.pb.v1 import flow_pb2
 from rocinante.tools.bench.constants import (

@@ -13,9 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.flows import Backend, FlowFlag, FlowRecord, FlowTuple, TcpState, encode_batch
-from rocinante.flows.batch import HEADER_BYTES
 from rocinante.flows.dtypes import KEY_DTYPES
-from rocinante.flows.key import KEY_V4_BYTES
+from rocinante.flows.layout import HEADER_BYTES, KEY_V4_BYTES
 from rocinante.tools.bench.constants import BENCH_FLOWS_MAX
 
 SEED: Final = 20_261

@@ -16,8 +16,8 @@ from rocinante.client.flow_messages import FLOW_DELETE, FLOW_UPDATE, FLOW_WATCH,
 from rocinante.client.methods import REPORT_AGENT
 from rocinante.client.streams import RESUMABLE_METADATA
 from rocinante.flows import FlowRecord, encode_batch, service_address
-from rocinante.flows.batch import HEADER_BYTES, build_batch, encode_record
-from rocinante.flows.key import KEY_V4_BYTES
+from rocinante.flows.batch import build_batch, encode_record
+from rocinante.flows.layout import HEADER_BYTES, KEY_V4_BYTES
 from rocinante.pb.v1 import cluster_pb2, flow_pb2
 from rocinante.server.api.grpc.constants import WATCH_SENDS_PER_S, WATCH_UNPACED_SENDS
 from rocinante.tools.bench.clusters import BenchmarkCluster

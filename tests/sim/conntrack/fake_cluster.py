@@ -9,7 +9,7 @@ from typing import Final, Protocol
 from rocinante.client import EventKind, FlowChange
 from rocinante.flows import BatchInfo, BatchKind, iter_pairs, validate_batch
 from rocinante.flows.batch import build_batch, frame_key_value
-from rocinante.flows.value import NARROW_BYTES, WIDE_BYTES
+from rocinante.flows.layout import NARROW_BYTES, WIDE_BYTES
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX
 from tests.sim.scheduler import EPOCH_NS, Scheduler
 

@@ -9,7 +9,7 @@ from rocinante.agents.conntrack.ctnetlink import ConntrackTableDumper
 from rocinante.agents.conntrack.flood import FLOODED
 from rocinante.agents.conntrack.record_conversion import entry_to_record
 from rocinante.flows import TcpState
-from rocinante.flows.value import STATE_OFFSET
+from rocinante.flows.layout import STATE_OFFSET
 
 from .busy_pair import BusyPair
 from .gateway import INSIDE_VIP

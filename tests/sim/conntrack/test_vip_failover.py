@@ -9,7 +9,7 @@ import pytest
 
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.flows import TcpState
-from rocinante.flows.value import STATE_OFFSET
+from rocinante.flows.layout import STATE_OFFSET
 from tests.sim.conntrack import client as client_module
 from tests.sim.scheduler import Scheduler
 

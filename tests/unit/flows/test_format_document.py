@@ -20,7 +20,7 @@ from rocinante.flows import (
     unpacked,
 )
 from rocinante.flows.key import parse_endpoint
-from rocinante.flows.value import NARROW_BYTES, WIDE_BYTES
+from rocinante.flows.layout import NARROW_BYTES, WIDE_BYTES
 from tests.unit.flows import reference_encoder
 from tests.unit.flows.reference_flows import NUMERIC_FIELDS, to_reference_flow
 

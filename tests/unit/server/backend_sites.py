@@ -8,7 +8,7 @@ from rocinante.backends.records import (
     decode_intent,
 )
 from rocinante.errors import ResourceExhausted
-from rocinante.flows.key import KEY_V6_BYTES
+from rocinante.flows.layout import KEY_V6_BYTES
 from rocinante.flows.session import StatusKind, status_flow
 from rocinante.flows.timeouts import TimeoutTable
 from rocinante.flows.value import unpack_variable_fields

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from rocinante.flows import decode_batch, encode_batch
-from rocinante.flows.key import KEY_V6_BYTES
+from rocinante.flows.layout import KEY_V6_BYTES
 from rocinante.flows.session import SESSION_ZONE
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.watch.view import ResponseBody

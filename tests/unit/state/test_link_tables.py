@@ -11,7 +11,7 @@ import pytest
 from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument
 from rocinante.flows import FlowFilter, FlowRecord, unpack_record
-from rocinante.flows.record import U64_MAX
+from rocinante.flows.layout import U64_MAX
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import (
     LinkImportFlags,

@@ -23,9 +23,10 @@ from rocinante.flows import (
 from rocinante.flows.batch import build_fixed_width_batch, payload, split_payload
 from rocinante.flows.ipv4_mapped import to_mapped_keys, unmap_batch, widen_values
 from rocinante.flows.key import alternate_key
+from rocinante.flows.layout import VARIABLE_RECORD_FLAG
 from rocinante.state.command import CommandKind
 from rocinante.tables.flow_commands import encode_delete, encode_put
-from rocinante.tables.flow_lookup import VARIABLE_RECORD_FLAG, BulkLookupResult
+from rocinante.tables.flow_lookup import BulkLookupResult
 from tests.unit.state.harness import Driver
 from tests.unit.state.link_helpers import delete_where, put
 

@@ -10,8 +10,7 @@ from rocinante.flows import FlowFilter, FlowRecord, FlowTuple, encode_batch, pac
 from rocinante.flows.batch import build_fixed_width_batch
 from rocinante.flows.columnar import is_columnar
 from rocinante.flows.dtypes import KEY_DTYPES
-from rocinante.flows.key import KEY_V6_BYTES
-from rocinante.flows.value import WIDE_BYTES
+from rocinante.flows.layout import KEY_V6_BYTES, WIDE_BYTES
 from rocinante.state.datacenter_links.export import coalesce_flow_changes
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
 from rocinante.tables.flow_rows import parse_batch

@@ -12,7 +12,7 @@ from rocinante.errors import InvalidArgument, ResourceExhausted
 from rocinante.flows import FlowFilter, FlowRecord, decode_batch, packed
 from rocinante.flows.batch import encode_single_batch
 from rocinante.flows.extensions import build_cut_batch
-from rocinante.flows.key import KEY_V6, KEY_V6_BYTES
+from rocinante.flows.layout import KEY_V6, KEY_V6_BYTES
 from rocinante.flows.session import SESSION_ZONE, StatusKind, is_status_key, mask_status_keys, may_contain_status_key
 from rocinante.state.command import CommandKind
 from rocinante.state.datacenter_links.commands import LinkSourceState

@@ -8,8 +8,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from rocinante.tables.layout import FREE
 from rocinante.tables.mmap_array import RowFreeList, reserve_array
-from rocinante.tables.rows import FREE, NEVER, FrozenRowView, RowStore, get_slot_deadlines
+from rocinante.tables.rows import NEVER, FrozenRowView, RowStore, get_slot_deadlines
 
 pytestmark = pytest.mark.kernel
 KEY, SLOT = 16, 74

@@ -30,13 +30,12 @@ from rocinante.client.mirror.shared.layout import (
 from rocinante.client.mirror.table import MirroredFlow, MirrorReadMixin, MirrorTable
 from rocinante.errors import RocinanteError, Unavailable
 from rocinante.flows import FlowFilter
-from rocinante.flows.key import KEY_V4_BYTES
-from rocinante.flows.value import NARROW_BYTES
+from rocinante.flows.layout import KEY_V4_BYTES, NARROW_BYTES
 from rocinante.tables.flow_reads import AppliedPosition
 from rocinante.tables.flow_rows import FlowTable
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.index import HashIndex
-from rocinante.tables.rows import INLINE
+from rocinante.tables.layout import INLINE
 
 _BUFFER_COUNT: Final = 2
 BufferUpdate = Callable[["TableBuffer"], object]

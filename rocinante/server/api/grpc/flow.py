@@ -11,7 +11,8 @@ from rocinante import limits
 from rocinante.errors import InvalidArgument
 from rocinante.flows import FlowError, check_key
 from rocinante.flows.batch_bytes import mark_deadlines
-from rocinante.flows.key import INDEX_PROBE_KEY, KEY_V4_BYTES
+from rocinante.flows.key import INDEX_PROBE_KEY
+from rocinante.flows.layout import KEY_V4_BYTES
 from rocinante.flows.matching import zones_in_key_array
 from rocinante.flows.session import SESSION_ZONE
 from rocinante.formats import flow_messages, flow_objects

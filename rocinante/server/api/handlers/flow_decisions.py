@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from rocinante.errors import InvalidArgument
 from rocinante.flows import iter_pairs, times_ms, unpacked
 from rocinante.flows.batch import BatchInfo, BatchKind, Buffer, peek_header
-from rocinante.flows.record import U64_MAX
+from rocinante.flows.layout import U64_MAX
 from rocinante.formats.datacenter_links import LinkState
 from rocinante.pb.v1.flow_pb2 import FlowDecision
 from rocinante.server.interfaces import NodeInterface

@@ -51,7 +51,6 @@ from rocinante.stick_tables import (
     varint,
 )
 from rocinante.stick_tables.batch import (
-    DELETED_LENGTH,
     USE_TABLE_TTL,
     StickEntry,
     StickEntryColumns,
@@ -59,6 +58,7 @@ from rocinante.stick_tables.batch import (
     encode_entries,
     encode_stick_columns,
 )
+from rocinante.stick_tables.layout import DELETED_LENGTH
 from rocinante.stick_tables.packed_bytes import PackedBytes
 from tests.integration.agents.haproxy.fake_peer import COUNTERS
 from tests.integration.agents.haproxy.processes import WAIT_S

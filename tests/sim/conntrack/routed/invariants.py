@@ -13,8 +13,8 @@ from rocinante.agents.conntrack.record_conversion import record_to_entry
 from rocinante.agents.gateway.constants import STALL_SAMPLE_S
 from rocinante.backends.records import digest_intents
 from rocinante.flows.extensions import read_cut_time_ms
+from rocinante.flows.layout import STATE_OFFSET
 from rocinante.flows.record import CLOSED_STATES
-from rocinante.flows.value import STATE_OFFSET
 from rocinante.formats.backends import BackendState
 from tests.sim.conntrack.fake_cluster import read_deadline_ms
 from tests.sim.conntrack.kernel.packet import FIN, RST, SYN, TCP, Packet

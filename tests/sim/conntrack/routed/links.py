@@ -5,8 +5,8 @@ from math import inf
 from typing import Final, NamedTuple
 
 from rocinante.client import EventKind
+from rocinante.flows.layout import STATE_OFFSET
 from rocinante.flows.record import CLOSED_STATES
-from rocinante.flows.value import STATE_OFFSET
 from tests.sim.conntrack.fake_cluster import (
     EXPIRY_INTERVAL_S,
     FakeFlowCluster,

@@ -9,8 +9,8 @@ import pytest
 from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S
 from rocinante.agents.gateway.constants import UDP_REMOTE_RESPONSE_WAIT_S
 from rocinante.flows import TcpState
+from rocinante.flows.layout import STATE_OFFSET
 from rocinante.flows.record import CLOSED_STATES
-from rocinante.flows.value import STATE_OFFSET
 from rocinante.formats.backends import BackendState
 from tests.sim.conntrack.fake_cluster import read_deadline_ms
 from tests.sim.conntrack.kernel.packet import ACK, RST, TCP, UDP

@@ -8,7 +8,7 @@ from zlib import crc32
 
 from rocinante.flows import format_address
 from rocinante.flows.extensions import read_cut_time_ms
-from rocinante.flows.value import STATE_OFFSET
+from rocinante.flows.layout import STATE_OFFSET
 from tests.sim.conntrack.fake_cluster import FakeFlowCluster, read_deadline_ms
 from tests.sim.conntrack.kernel.packet import ACK, FIN, RST, SYN, TCP, ConntrackTuple, Packet, format_flags
 from tests.sim.conntrack.kernel.tcp_endpoints import Endpoint, EndpointPair

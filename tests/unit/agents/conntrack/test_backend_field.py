@@ -12,7 +12,8 @@ from rocinante.agents.conntrack.record_conversion import entry_to_record, make_e
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import Backend, TcpState, decode_batch, encode_batch, parse_address, unpack_record
 from rocinante.flows.extensions import ExtensionKind, build_cut_batch, pack_extensions
-from rocinante.flows.value import NARROW_BYTES, WIDE_BYTES, pack_value
+from rocinante.flows.layout import NARROW_BYTES, WIDE_BYTES
+from rocinante.flows.value import pack_value
 from tests.support.conntrack_entries import IPV6_ADDRESSES, NOW, STATUS_ASSURED, entries, entry
 from tests.unit.agents.conntrack.fakes import FakeGateway
 

@@ -8,7 +8,8 @@ from rocinante.agents.conntrack.record_conversion import get_counters
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import read_cut_time_ms
-from rocinante.flows.value import STATE_OFFSET, times_ms
+from rocinante.flows.layout import STATE_OFFSET
+from rocinante.flows.value import times_ms
 from tests.support.conntrack_entries import NOW
 from tests.unit.agents.conntrack.fakes import TCP, UDP, create_gateway, make_cut, make_record
 

@@ -7,7 +7,8 @@ from rocinante.agents.conntrack.flow import ENDED_REMOTELY
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.agents.conntrack.traffic import Carrier
 from rocinante.flows import TcpState
-from rocinante.flows.value import STATE_OFFSET, times_ms
+from rocinante.flows.layout import STATE_OFFSET
+from rocinante.flows.value import times_ms
 from tests.support.conntrack_entries import NOW
 from tests.unit.agents.conntrack.fakes import ADJUSTED, GRACE_MS, TCP, UDP, create_gateway, make_cut, make_record
 

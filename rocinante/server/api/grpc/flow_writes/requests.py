@@ -8,7 +8,8 @@ from google.protobuf.message import DecodeError
 from rocinante.errors import InvalidArgument
 from rocinante.flows import BatchKind, check_key
 from rocinante.flows.columnar import is_columnar
-from rocinante.flows.key import KEY_V4_BYTES, unmap_key
+from rocinante.flows.key import unmap_key
+from rocinante.flows.layout import KEY_V4_BYTES, KIND_OFFSET
 from rocinante.formats import flow_messages, flow_objects
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc.flow_writes.messages import DELETE_PATH, UPDATE_PATH
@@ -20,7 +21,6 @@ LANE_PATHS: Final = (DELETE_PATH, DELETE_PATH, UPDATE_PATH, UPDATE_PATH)
 together."""
 _OPTIONS_BYTES_MAX: Final = 512
 """Bounds the memory of the caches that have the options as their key."""
-_KIND_OFFSET: Final = 5
 _KIND_V4: Final = int(BatchKind.V4)
 _NO_FLOWS: Final = 0, b"", b"", False
 _parse_message: Final = pb.WriteFlowsRequest.FromString
@@ -58,7 +58,7 @@ def _parse_update(request: pb.UpdateFlowsRequest) -> tuple[int, bytes, bytes, bo
     else:
         batch = bytes(flow_messages.sanitize_batch(batch))
     request.ClearField("flows" if has_objects else "batch")
-    return 2 if batch[_KIND_OFFSET] == _KIND_V4 else 3, batch, request.SerializeToString(), has_objects
+    return 2 if batch[KIND_OFFSET] == _KIND_V4 else 3, batch, request.SerializeToString(), has_objects
 
 
 def _parse_deletion(request: pb.DeleteFlowsRequest) -> tuple[int, bytes, bytes, bool]:

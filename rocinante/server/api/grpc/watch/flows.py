@@ -12,10 +12,11 @@ from typing import Final
 
 from rocinante import limits
 from rocinante.flows import FlowFilter, columnar, iter_pairs
-from rocinante.flows.batch import HEADER_BYTES, BatchInfo, BatchKind, Buffer, build_variable_length_batch, peek_header
+from rocinante.flows.batch import BatchInfo, BatchKind, Buffer, build_variable_length_batch, peek_header
 from rocinante.flows.dtypes import FIXED_KINDS, SLOT_BYTES
+from rocinante.flows.layout import HEADER_BYTES, NARROW_BYTES
 from rocinante.flows.matching import filter_batch, filter_keys, may_contain_status_records
-from rocinante.flows.value import NARROW_BYTES, widen_value
+from rocinante.flows.value import widen_value
 from rocinante.formats import flow_messages, flow_objects, protobuf_wire
 from rocinante.pb.v1 import flow_pb2 as pb
 from rocinante.server.api.grpc import constants

@@ -6,8 +6,9 @@ from collections.abc import Iterable
 from itertools import chain, groupby
 from typing import Final
 
-from rocinante.flows.batch import HEADER_BYTES, PAIRS, Buffer, build_batch, peek_header
+from rocinante.flows.batch import PAIRS, Buffer, build_batch, peek_header
 from rocinante.flows.dtypes import FIXED_KINDS
+from rocinante.flows.layout import HEADER_BYTES
 from rocinante.server.api.grpc import constants
 from rocinante.state.events import AppliedEvents
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
