@@ -192,7 +192,9 @@ class ManualNode:
 
 
 def _new_node_info() -> pb.PeerMessage:
-    return pb.PeerMessage(info=pb.NodeInfo(role="follower", term=1, commit=1, applied=1, last_index=1, recovering=True))
+    info = pb.NodeInfo(role="follower", term=1, commit=1, applied=1, last_index=1, recovering=True)
+    info.history = UNNAMED_HISTORY
+    return pb.PeerMessage(info=info)
 
 
 def _make_startup_state(node: Node, loaded: LoadedLog) -> StartupState:

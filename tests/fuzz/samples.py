@@ -8,6 +8,7 @@ from rocinante.identity import cluster_id, server_id
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import peer_pb2
 from rocinante.raft.types import MessageType
+from rocinante.server.node.consensus.history import UNNAMED_HISTORY
 from rocinante.state import command
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.command import CommandKind
@@ -130,7 +131,8 @@ def sample_machine() -> StateMachine:
 
 
 def make_hello(**overrides: int) -> peer_pb2.Hello:
-    fields = {"cluster_id": CLUSTER, "sender": PEER, "to": NODE, "protocol_version": PROTOCOL_VERSION, **overrides}
+    fields = {"cluster_id": CLUSTER, "sender": PEER, "to": NODE, "protocol_version": PROTOCOL_VERSION}
+    fields |= {"history": UNNAMED_HISTORY, **overrides}
     return peer_pb2.Hello(channel="append", rules=LATEST_CLUSTER_VERSION.number, **fields)  # type: ignore[arg-type]
 
 
@@ -165,8 +167,12 @@ def peer_messages() -> list[peer_pb2.PeerMessage]:
         peer_pb2.PeerMessage(read_response=peer_pb2.ReadResponse(context=5, index=3)),
         peer_pb2.PeerMessage(read_response=peer_pb2.ReadResponse(context=5, refused="not the leader")),
         peer_pb2.PeerMessage(
-            info=peer_pb2.NodeInfo(role="follower", term=2, commit=1, applied=1, version="1", protocol_version=1)
+            info=peer_pb2.NodeInfo(
+                role="follower", term=2, commit=1, applied=1, version="1", protocol_version=1, history=UNNAMED_HISTORY
+            )
         ),
-        peer_pb2.PeerMessage(info=peer_pb2.NodeInfo(role="follower", last_index=0, recovering=True)),
+        peer_pb2.PeerMessage(
+            info=peer_pb2.NodeInfo(role="follower", last_index=0, recovering=True, history=UNNAMED_HISTORY)
+        ),
         peer_pb2.PeerMessage(transfer=peer_pb2.TransferRequest(to=PEER)),
     ]

@@ -112,9 +112,9 @@ def test_empty_majority_serves_nothing_until_a_disk_returns(stopped):
     assert stopped.get(1, "old") == "v"
 
 
-@pytest.mark.parametrize("is_from_previous_release", [False, True])
-def test_disk_of_an_earlier_cluster_is_rejected_and_kept(stopped, is_from_previous_release):
-    if is_from_previous_release:
+@pytest.mark.parametrize("has_unnamed_history", [False, True])
+def test_disk_of_an_earlier_cluster_is_rejected_and_kept(stopped, has_unnamed_history):
+    if has_unnamed_history:
         for node in stopped.nodes.values():
             (node.data / "HISTORY").unlink()
     unmount(stopped, 1, 2, 3)

@@ -13,6 +13,7 @@ from rocinante import limits
 from rocinante.identity import cluster_id
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.types import MessageType
+from rocinante.server.node.consensus.history import HISTORY_FILE_NAME, HistoryFile
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from rocinante.state.snapshot.format import VERSION, frame_sections
 from rocinante.version import PROTOCOL_VERSION, PROTOCOL_VERSION_NEWEST
@@ -27,6 +28,7 @@ class FakePeer:
     endpoint: str
     to: int
     sender: int
+    history: int
 
     def hello(self, **overrides: int) -> pb.Hello:
         fields: dict[str, Any] = {
@@ -35,6 +37,7 @@ class FakePeer:
             "to": self.to,
             "protocol_version": PROTOCOL_VERSION,
             "rules": LATEST_CLUSTER_VERSION.number,
+            "history": self.history,
         }
         return pb.Hello(**{**fields, **overrides}, channel="append")
 
@@ -203,7 +206,8 @@ def peer(cluster: Cluster) -> FakePeer:
     """Returns a client that poses as a follower of the leader, the node where a disruption does the most harm."""
     leader = cluster.wait_leader()
     node_ids = {number: int(str(cluster.status(number)["id"]), 16) for number in cluster.nodes}
-    return FakePeer(cluster.endpoint(leader), node_ids[leader], node_ids[other_nodes(cluster, leader)[0]])
+    history = HistoryFile(cluster.nodes[leader].data / HISTORY_FILE_NAME).read()
+    return FakePeer(cluster.endpoint(leader), node_ids[leader], node_ids[other_nodes(cluster, leader)[0]], history)
 
 
 def format_case_id(case: object) -> str | None:

@@ -10,8 +10,7 @@ A node gets the ID before it first stores a term or an entry, and keeps it as lo
 - A restore derives it from the backup, so that nodes that were restored from different files reject each other.
 - Any other node without data takes it from the first leader that it follows.
 
-A cluster that was started by release 0.10 or earlier has `UNNAMED_HISTORY`. A node that still runs such a release
-reports no ID, and is accepted by any cluster."""
+A cluster that was started by release 0.10 or earlier has `UNNAMED_HISTORY`."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -26,10 +25,6 @@ from rocinante.storage.directory import CORRUPTION_ADVICE
 HISTORY_FILE_NAME: Final = "HISTORY"
 NO_HISTORY: Final = 0
 UNNAMED_HISTORY: Final = 1
-
-
-def read_history(report: pb.NodeInfo) -> int:
-    return report.history if report.HasField("history") else UNNAMED_HISTORY
 
 
 class HistoryFile:
@@ -68,13 +63,10 @@ class HistoryGuard:
         self.on_adopted: Callable[[int], None] = lambda _history: None
 
     def record_peer(self, peer: int, report: pb.Hello | pb.NodeInfo) -> None:
-        if report.HasField("history"):
-            self._peers[peer] = report.history
-        else:
-            self._peers.pop(peer, None)
+        self._peers[peer] = report.history
 
     def get_peer_history(self, peer: int) -> int:
-        return self._peers.get(peer, UNNAMED_HISTORY)
+        return self._peers.get(peer, NO_HISTORY)
 
     def has_diverged(self, peer: int) -> bool:
         """Returns whether a peer and this node both have a history, but not the same one."""

@@ -116,6 +116,8 @@ class PeerService:
                 f"rules: the peer's release does not support cluster version {OLDEST_SERVED_VERSION.number}, which "
                 f"{__version__} requires: upgrade one release at a time, without skipping any"
             )
+        if not hello.HasField("history"):
+            return "history: missing, so the peer runs a release before 0.11: finish the upgrade with 0.11 first"
         if not PROTOCOL_VERSION_OLDEST <= hello.protocol_version <= PROTOCOL_VERSION_NEWEST:
             return (
                 f"protocol_version: {hello.protocol_version} is outside the supported range {PROTOCOL_VERSION_OLDEST} "

@@ -31,7 +31,7 @@ from rocinante.files import sync_directory, write_file_atomically
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
 from rocinante.raft.types import Message, MessageType
-from rocinante.server.node.consensus.history import NO_HISTORY, UNNAMED_HISTORY, HistoryGuard, read_history
+from rocinante.server.node.consensus.history import NO_HISTORY, UNNAMED_HISTORY, HistoryGuard
 from rocinante.server.peers.constants import PEER_REDIAL_MS_MAX
 
 logger = logging.getLogger(__name__)
@@ -198,7 +198,7 @@ class DataLossRecovery:
         if any(not self._is_new(info.last_index, info.term) for info in self._latest_reports.values()):
             return _UNLISTED
         missing = [peer for peer, info in reports.items() if info is None]
-        history = max([self._history.id, *(read_history(info) for info in reports.values() if info)])
+        history = max([self._history.id, *(info.history for info in reports.values() if info)])
         founder = min([self._core.id, *(peer for peer, info in reports.items() if info and info.voters)])
         if not missing and history == NO_HISTORY and founder != self._core.id:
             missing = [founder]

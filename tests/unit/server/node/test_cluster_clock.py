@@ -502,21 +502,6 @@ def test_delayed_reports_do_not_slew_time() -> None:
     assert make_leader([-800, -800]).advance(60_000) == 60_000
 
 
-def test_peers_that_report_clocks_only_with_cluster_time_are_counted_then() -> None:
-    """Until it has the cluster time, a node of 0.10 reports an offset from its own clock."""
-    host = restart_after_outage([2 * HOUR_MS, None, None], stored=True)
-    for peer in (1, 2):
-        host.clock.observe_peer(peer, 0, 0)
-    assert not host.clock.is_known
-    host.update()
-    assert host.now == -DOWN_MS
-    for _ in range((HOLD_MS + 2 * DOWN_MS) // 5_000):
-        for peer in (1, 2):
-            host.clock.observe_peer(peer, host.clock.now_ms(), host.monotonic_ms - host.start_ms - host.now)
-        host.advance(5_000, step_ms=5_000)
-    assert host.now == host.monotonic_ms - host.start_ms
-
-
 @pytest.mark.parametrize(("peer_ms", "expected_ms"), [(-90_000, -90_000), (YEAR_MS, 0)])
 def test_restarted_leader_continues_from_peer_time_unless_it_is_ahead_of_all_clocks(
     peer_ms: int, expected_ms: int

@@ -20,6 +20,7 @@ def report(history):
 def send(node, history, *batches):
     """Delivers a stream that begins with this history, and has one message in each further batch."""
     hello = make_hello()
+    hello.ClearField("history")
     if history is not None:
         hello.history = history
     encoded = (pb.PeerBatch(messages=[message]).SerializeToString() for message in batches)
@@ -53,10 +54,10 @@ def test_peer_without_history_reaches_raft_once_it_reports_this_one(node):
     assert node.core.term == 9
 
 
-def test_peer_that_was_rolled_back_to_a_release_without_history_is_accepted(node):
-    send(node, NO_HISTORY)
-    send(node, None, HEARTBEAT)
-    assert node.core.term == 9
+def test_peer_of_a_release_without_history_is_rejected(node):
+    with pytest.raises(StreamRejected, match=r"finish the upgrade with 0\.11"):
+        send(node, None, HEARTBEAT)
+    assert node.core.term == 2
 
 
 def test_history_file_keeps_the_id_and_detects_damage(tmp_path):

@@ -94,6 +94,7 @@ def test_wiped_node_forgets_unresponsive_leader(wiped: WipedNode) -> None:
 
 
 def test_wiped_node_accepts_entries_and_clamps_commit(wiped: WipedNode) -> None:
+    wiped.history.record_peer(1, pb.Hello(history=10))
     assert wiped.recovery.filter_message(Message(MessageType.APPEND, 3, 1, 2))
     heartbeat = Message(MessageType.HEARTBEAT, 3, 1, 2, commit=5)
     assert wiped.recovery.filter_message(heartbeat)
@@ -213,14 +214,6 @@ def test_voter_that_waits_for_a_snapshot_draws_no_history_id():
     recovery.on_node_info(1, report_new(voters=[]))
     recovery.on_node_info(3, report_new())
     assert not recovery.active
-
-
-def test_new_cluster_with_a_node_of_the_previous_release_has_the_unnamed_history():
-    recovery, history = start_new_node(1)
-    recovery.on_node_info(2, report_new())
-    recovery.on_node_info(3, pb.NodeInfo(term=1, last_index=1))
-    assert not recovery.active
-    assert history.id == UNNAMED_HISTORY
 
 
 def test_new_nodes_with_different_member_lists_form_no_cluster():

@@ -204,7 +204,7 @@ STATUS_JSON: Final = JsonSerializer(
         "lineage": with_description(
             TEXT, "The lineage name given when the cluster was restored; empty if it was not restored from a snapshot"
         ),
-        "version": (with_description(TEXT, "The node's release, such as 0.10.0"), lambda _status: __version__),
+        "version": (with_description(TEXT, "The node's release, such as 0.11.0"), lambda _status: __version__),
         "protocol_version": (
             with_description(UINT, "The version of the protocol between nodes"),
             lambda _status: PROTOCOL_VERSION,
