@@ -1,7 +1,7 @@
 """Selects the node from which `snapshot save` and `snapshot backup` download the cluster's state.
 
-A node that is partitioned or catching up responds too, but with stale data, and one of release 0.10 would send it. Only
-a linearizable read on the node proves that it has applied every acknowledged write."""
+A node that is partitioned or catching up responds too, but with stale data. Only a linearizable read on the node
+proves that it has applied every acknowledged write."""
 
 import time
 from collections.abc import Iterator, Sequence

@@ -54,8 +54,7 @@ class ExtensionKind(IntEnum):
     """The name of the conntrack helper that inspects the connection, such as "ftp"."""
     LABELS = 6
     """The 128 bits of conntrack labels set by firewall rules (`ct label`)."""
-    LAST_PACKET = 7
-    """Only with CUT, from a gateway of 0.10.0 on which a program has deleted the entry."""
+    # 7 is retired.
 
 
 def pack_extensions(extensions: Extensions) -> bytes:

@@ -13,9 +13,9 @@ from itertools import filterfalse, islice, takewhile
 from typing import Final
 
 from rocinante.agents.conntrack.backend_field import strip_backend
-from rocinante.agents.conntrack.record_conversion import make_end_record, with_state
-from rocinante.flows import TcpState, iter_pairs, validate_batch
-from rocinante.flows.extensions import ExtensionKind, read_cut_time_ms, read_extensions
+from rocinante.agents.conntrack.record_conversion import make_end_record
+from rocinante.flows import iter_pairs, validate_batch
+from rocinante.flows.extensions import read_cut_time_ms
 from rocinante.flows.layout import STATE_OFFSET, WIDE_BYTES
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import times_ms
@@ -162,9 +162,6 @@ class RemoteFlows:
         is_own_record = self.is_own_record
         for key, stored in iter_pairs(batch, info):
             value = strip_backend(stored)
-            if len(value) > WIDE_BYTES and ExtensionKind.LAST_PACKET in read_extensions(value):
-                # A gateway of 0.10.0 expects the carrier to overrule this cut, as it does the end of an open record.
-                value = make_end_record(with_state(value, TcpState.ESTABLISHED), _get_updated_ms(value))
             deadline_ms, updated_ms = times_ms(value)
             if retained:
                 retained.pop(key, None)

@@ -93,7 +93,6 @@ class Announcements:
             "routes": _format_routes(serving.routes),
             "has_flows": copies is not FlowCopies.MISSING,
             "is_outdated": copies is FlowCopies.OUTDATED,
-            "can_forward": serving.state.attracts_responses,
             "gets_responses": serving.state.attracts_clients,
         }
         if math.isfinite(observed_s):

@@ -104,8 +104,8 @@ class ConnectionTable:
         self._cuts: dict[bytes, bytes] = {}
         """The latest record of each connection that an operator has cut."""
         self._disputed: set[bytes] = set()
-        """Keys of the local records that another director has ended. The next sweep writes them again. An immediate
-        write would make a director before 0.10.0 end them again, in a loop."""
+        """Keys of the local records that another director has ended. The next sweep writes them again, so that two
+        directors that disagree cannot loop."""
         self._unconfirmed: set[bytes] = set()
         """Keys of the local records that the current snapshot has not delivered yet."""
         self._changes: dict[bytes, KernelAction] = {}

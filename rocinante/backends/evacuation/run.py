@@ -151,7 +151,7 @@ class MoveRun:
             if not problem and (not measured.rounds or self._now_s - self._round_s >= LEASE_S):
                 problem = (
                     f"{join_names(measured.list_silent(self._fleet, self.move))} did not take part. Another move may "
-                    "be running, or the agent is stopped, cut off or older than 0.11"
+                    "be running, or the agent is stopped or cut off"
                 )
             if not problem and (is_over or is_return or measured.list_moving() or self._carries_nothing()):
                 return None

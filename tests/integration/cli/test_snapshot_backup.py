@@ -180,7 +180,6 @@ def test_backup_metrics_report_schedule_and_last_successful_backup(run_backup: R
 def test_snapshot_older_than_the_confirmed_state_is_rejected(
     cli: RunCli, running_cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
-    """A node of release 0.10 sends such a snapshot if it loses its data after it was selected."""
     fetch_status = ClusterClient.status
 
     def fetch_later_status(*arguments: Any, **options: Any) -> Status:

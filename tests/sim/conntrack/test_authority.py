@@ -7,12 +7,11 @@ import pytest
 
 from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, WATCH_LAG_S_MAX
 from rocinante.agents.conntrack.local_balancer import LocalBalancer
-from rocinante.agents.conntrack.record_conversion import encode_records, record_to_entry, replace_extension_fields
+from rocinante.agents.conntrack.record_conversion import record_to_entry
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.client import EventKind
-from rocinante.flows import BatchKind
-from rocinante.flows.extensions import ExtensionKind, build_cut_batch, mark_as_cut, read_cut_time_ms
+from rocinante.flows.extensions import build_cut_batch, read_cut_time_ms
 from tests.sim.scheduler import Scheduler
 
 from . import gateway as gateway_module
@@ -274,14 +273,6 @@ def test_flow_cut_overrules_the_carrier(gateways):
     assert gateways.exchange(gateways.first)
     gateways.assert_ended()
     assert gateways.balancers[gateways.first].resets == 1
-
-
-def test_carrier_overrules_a_deletion_at_a_gateway_of_the_previous_release(gateways):
-    site = gateways.remote.site
-    cut = mark_as_cut(gateways.key, site.get(gateways.key), site.now_ms(), site.now_ms(), 3_600_000)
-    fields = {ExtensionKind.CUT: site.now_ms().to_bytes(8), ExtensionKind.LAST_PACKET: bytes(8)}
-    site.put(site.name, encode_records(BatchKind.VARIABLE, [(gateways.key, replace_extension_fields(cut, fields))]))
-    gateways.assert_unharmed()
 
 
 # --- one VRRP master in each site

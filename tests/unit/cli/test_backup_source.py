@@ -1,5 +1,4 @@
-"""Tests which node the backup commands read from. The fake nodes would send a snapshot in any state, as those of
-release 0.10 do."""
+"""Tests which node the backup commands read from. The fake nodes would send a snapshot in any state."""
 
 from dataclasses import dataclass, field
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests the one decision whether a host can serve, and what keepalived and the router see of it."""
 
-import json
-
 import pytest
 
 from rocinante.agents.balancer.fault_file import FaultFile
@@ -217,17 +215,6 @@ def test_untested_return_address_is_announced_before_the_service(tmp_path):
     assert host.serving.state is ServingState.TESTING_RETURN_PATH
     assert host.metrics == [None, 1, None]
     assert host.fault is None
-
-
-def test_routes_of_release_0_10_0_survive_the_upgrade(tmp_path):
-    routes = {"192.0.2.1": 1, "10.255.0.1": 1}
-    saved = {"routes": routes, "has_flows": True, "can_forward": True, "gets_responses": True}
-    (tmp_path / "control.routes").write_text(json.dumps(saved))
-    host = RoutedGateway(tmp_path)
-    assert host.metrics == [1, 1, None]
-    host.backend_path = UNKNOWN
-    host.decide()
-    assert host.metrics == [1, 1, None]
 
 
 def test_routes_are_withdrawn_if_the_rules_vanish_while_the_agent_is_stopped(tmp_path):
