@@ -1,7 +1,6 @@
 """Builds the package of an earlier commit, so that a benchmark can compare it with the current one."""
 
 import compileall
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -25,10 +24,7 @@ def build_commit(commit: str) -> Path:
         archive = subprocess.check_output(["git", "-C", ROOT, "archive", tree.name, ":!tests", ":!ansible"])
         subprocess.run(["tar", "-x", "-C", staging], input=archive, check=True)
         command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
-        # The variable makes 0.10.0 fail if its C extension cannot be built.
-        subprocess.run(
-            command, cwd=staging, env=os.environ | {"ROCINANTE_COMPILED": "yes"}, stdout=sys.stderr, check=True
-        )
+        subprocess.run(command, cwd=staging, stdout=sys.stderr, check=True)
         compileall.compile_dir(staging / "rocinante", quiet=1)
         staging.rename(tree)
     return tree

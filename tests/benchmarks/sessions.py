@@ -164,13 +164,9 @@ def start_page_row(site: Site, row: str, agent: Agent, previous: Agent, backends
 
 def start_previous_proxy(site: Site, row: str, agent: Agent) -> Proxy:
     generate = partial(generated.generate_with_release, PREVIOUS_RELEASE)
-    if row == "envoy":  # its file is a complete configuration
-        directory, port = site.allocate()
-        options = "--service=issued", f"--agent={agent.address}", f"--bind=127.0.0.1:{port}"
-        return site.start_envoy(directory, port, generate(agent.directory / "services.yaml", "envoy", *options))
     with mock.patch.object(generated, "generate", generate):
-        kind, service = ("nginx", "learned") if row == "learned" else (f"current-{row}", "issued")
-        return start_generated(site, kind, agent, service)
+        kind = {"learned": "nginx", "envoy": "envoy"}.get(row, f"current-{row}")
+        return start_generated(site, kind, agent, "learned" if row == "learned" else "issued")
 
 
 def start_setups(site: Site, endpoints: Sequence[str], rows: Sequence[str]) -> Iterator[Setup]:

@@ -47,11 +47,4 @@ def export_release(version: str, target_dir: Path, *pathspecs: str) -> None:
     if result.returncode:
         pytest.skip(f"release {version} is not in the Git history (shallow clone, or not a Git repository)")
     with tarfile.open(fileobj=BytesIO(result.stdout)) as files:
-        extract_archive(files, target_dir)
-
-
-def extract_archive(files: tarfile.TarFile, target_dir: Path) -> None:
-    """Extracts a tar archive with the data filter if available. Debian 12's Python has no extraction filters, and later
-    versions warn if none is set."""
-    files.extraction_filter = getattr(tarfile, "data_filter", None)
-    files.extractall(target_dir)
+        files.extractall(target_dir)

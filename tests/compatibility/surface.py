@@ -8,6 +8,7 @@ import inspect
 import json
 import re
 import sys
+from annotationlib import Format
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -74,7 +75,7 @@ def _describe_parameters(function: Any) -> list[list[Any]] | str | None:
     if isinstance(function, enum.EnumType) or package in sys.stdlib_module_names:
         return STANDARD_LIBRARY
     try:
-        parameters = inspect.signature(function).parameters.values()
+        parameters = inspect.signature(function, annotation_format=Format.FORWARDREF).parameters.values()
     except TypeError, ValueError:
         return None
     return [

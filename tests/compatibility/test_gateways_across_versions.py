@@ -1,15 +1,13 @@
-"""Runs a gateway of 0.10.0 beside a current one in the gateway simulation."""
+"""Runs a gateway of the previous release beside a current one in the gateway simulation."""
 
 import importlib
 import runpy
 import sys
-from operator import attrgetter
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
-from rocinante import agents
 from rocinante.agents import conntrack
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackStatus
@@ -17,9 +15,8 @@ from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.conntrack.record_conversion import entry_to_record
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
-from rocinante.client import FlowChange
 from rocinante.flows import parse_address
-from tests.compatibility.released import extract_release
+from tests.compatibility.released import PREVIOUS_RELEASE, extract_release
 from tests.sim.conntrack import gateway as simulated_gateway
 from tests.sim.conntrack.fake_cluster import FakeFlowCluster
 from tests.sim.conntrack.kernel.table import KernelSettings
@@ -39,24 +36,19 @@ OLD, NEW = 0, 1
 
 @pytest.fixture(scope="module")
 def old_gateway_class():
-    """The `Gateway` of 0.10.0, with the modules that have changed since."""
-    path = extract_release("0.10.0") / "rocinante" / "agents" / "conntrack"
+    """The `Gateway` of the previous release, with its own modules of the conntrack package and its flow extensions."""
+    path = extract_release(PREVIOUS_RELEASE) / "rocinante" / "agents" / "conntrack"
     prefix = f"{conntrack.__name__}."
-    with mock.patch.dict(sys.modules), mock.patch.dict(vars(conntrack)), mock.patch.dict(vars(agents)):
-        agents.__path__ = [*agents.__path__, str(path.parent)]
+    with mock.patch.dict(sys.modules), mock.patch.dict(vars(conntrack)):
         for name in [name for name in sys.modules if name.startswith(prefix)]:
             del sys.modules[name]
             delattr(conntrack, name.removeprefix(prefix))
         extensions = runpy.run_path(str(path.parents[1] / "flows" / "extensions.py"))
         sys.modules["rocinante.flows.extensions"] = SimpleNamespace(**extensions)
-        events = runpy.run_path(str(path.parents[1] / "native" / "fallback" / "netlink_events.py"))
-        sys.modules["rocinante.native"] = SimpleNamespace(compiled=SimpleNamespace(**events))
         conntrack.__path__ = [str(path)]
         module = importlib.import_module(f"{prefix}gateway")
     assert module.__file__.startswith(str(path))
-    # The old modules receive the changes of the current client.
-    with mock.patch.object(FlowChange, "is_early", property(attrgetter("is_uncommitted")), create=True):
-        yield lambda scope, install, **options: module.Gateway(scope, module.InstallMode(install), **options)
+    return lambda scope, install, **options: module.Gateway(scope, module.InstallMode(install), **options)
 
 
 class MixedPair:

@@ -18,7 +18,7 @@ from rocinante.server.node.restore import StoppedNodeData, load_snapshot_state, 
 from rocinante.state.machine import StateMachine
 from tests.compatibility.monitoring import collect_monitoring_surface
 from tests.compatibility.record import RELEASES, SUMMARY_FIELDS, TOKENS, compute_backup_digest, record_files
-from tests.compatibility.released import PREVIOUS_RELEASE, extract_archive
+from tests.compatibility.released import PREVIOUS_RELEASE
 from tests.compatibility.surface import collect_surface, find_breaking_changes, select_documented
 from tests.support.tools import ROOT
 
@@ -64,7 +64,7 @@ def test_current_version_baseline_can_be_recorded(tmp_path: Path) -> None:
 
 def assert_files_open(release: Path, work_dir: Path) -> None:
     with tarfile.open(release / "files.tar.xz") as archive:
-        extract_archive(archive, work_dir)
+        archive.extractall(work_dir)
     summary = json.loads((release / "state.json").read_text())
 
     with open_stopped_node(work_dir / "node", lambda *_: None) as node_data:

@@ -17,7 +17,6 @@ from rocinante.config import load_config
 from rocinante.server.node.bootstrap import load_node_storage
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.compatibility.record import RELEASES
-from tests.compatibility.released import extract_archive
 from tests.integration.agents.affinity.harness import Agent, Site
 from tests.integration.node.helpers import FAST_TIMERS, run_cli
 from tests.support.cluster import Cluster
@@ -33,7 +32,7 @@ ENABLED: Final = {"127.0.0.3:19470", "127.0.0.4:19470"}
 @pytest.fixture(params=sorted(RELEASES.glob("*/sessions.tar.xz")), ids=lambda path: path.parent.name)
 def files(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
     with tarfile.open(request.param) as archive:
-        extract_archive(archive, tmp_path / "files")
+        archive.extractall(tmp_path / "files")
     return tmp_path / "files"
 
 

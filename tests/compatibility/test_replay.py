@@ -22,7 +22,6 @@ from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, ClusterVers
 from rocinante.state.command import CommandKind, iter_command_kinds
 from rocinante.state.machine import StateMachine
 from tests.compatibility.record import RELEASES, compute_backup_digest, record_linked_files
-from tests.compatibility.released import extract_archive
 from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster
 from tests.support.ports import refused_endpoint
@@ -52,7 +51,7 @@ def samples(tmp_path_factory: pytest.TempPathFactory) -> Samples:
 
 def extract_samples(release: Path, target_dir: Path) -> dict[str, Sample]:
     with tarfile.open(release / "linked.tar.xz") as archive:
-        extract_archive(archive, target_dir)
+        archive.extractall(target_dir)
     samples = {}
     for name, summary in json.loads((release / "linked.json").read_text()).items():
         backup = target_dir / name / "backup.snap"

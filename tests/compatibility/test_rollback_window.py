@@ -240,12 +240,6 @@ def test_next_upgrade_finalizes_the_previous_one_and_is_held(
         assert list_versions(cluster) == {(LATEST, False)}
 
 
-def test_node_ignores_the_variable_of_the_previous_release(tmp_path: Path, new: Path) -> None:
-    with Cluster(tmp_path, nodes=1, timers=FAST_TIMERS, environment={"ROCINANTE_HOLD_UPGRADES": "no"}) as cluster:
-        start_and_upgrade(cluster, None, new, 1)
-        assert_stays_held(cluster)
-
-
 def test_restored_cluster_has_all_features(tmp_path: Path, new: Path) -> None:
     backup = tmp_path / "old.snap"
     with Cluster(tmp_path / "cluster", nodes=1, timers=FAST_TIMERS) as cluster:

@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
+from functools import partial
 from http.client import RemoteDisconnected
 from pathlib import Path
 from types import SimpleNamespace
@@ -130,7 +131,6 @@ class FormLab:
         self.endpoints = endpoints
         self._proxies: dict[Form, Proxy | GeneratedBalancer] = {}
         self.haproxy_agents: list[Server] = []
-        self._released: dict[str, tuple[Sequence[str], str]] = {}
         self.application = Application()
         self.backends = [self._start_backend(self.application) for _ in range(3)]
         self.remote, self.newer, self.unlisted = (self._start_backend(self.application) for _ in range(3))
@@ -172,7 +172,7 @@ class FormLab:
         elif form not in self._proxies:
             directory, port = self.site.allocate()
             program = form.proxy if form.proxy == form.program else find_current(form.proxy)
-            text = self._generate(form, directory, port)
+            text = self._generate(form, directory)
             if form.proxy == "nginx":
                 text += self._format_nginx(form, directory, port)
                 proxy = self.site.start_nginx(directory, port, http=text, program=program, access_log="/dev/null")
@@ -208,7 +208,7 @@ class FormLab:
         services = _describe_service(self.backends) if form.mode is Mode.CONTROL else self._services
         return self.site.start_haproxy(agent, peer_port, services, text.replace("<selection>", selection) + marking)
 
-    def _generate(self, form: Form, directory: Path, port: int) -> str:
+    def _generate(self, form: Form, directory: Path) -> str:
         mode = form.mode
         if mode in (Mode.CONTROL, Mode.LIMITER):
             return ""
@@ -225,20 +225,10 @@ class FormLab:
             arguments.append(f"--relay=127.0.0.1:{free_port()}")
         elif form.proxy == "envoy":
             arguments += ["--no-leases"] * (mode is not Mode.LEASE)
-        if mode in RELEASED:
-            return self._generate_released(file, *arguments, *[f"--bind=127.0.0.1:{port}"] * (form.proxy == "envoy"))
+        write = partial(generate_with_release, PREVIOUS_RELEASE) if mode in RELEASED else generate
         if form.proxy == "envoy":
-            (directory / "rocinante.lua").write_text(generate(file, *arguments, "--part=script"))
-        return generate(file, *arguments)
-
-    def _generate_released(self, file: Path, proxy: str, *options: str) -> str:
-        """Runs the previous release only once for each proxy, and then replaces the ports of the options."""
-        if proxy not in self._released:
-            self._released[proxy] = options, generate_with_release(PREVIOUS_RELEASE, file, proxy, *options)
-        first_options, text = self._released[proxy]
-        old, new = (re.findall(r"(?m):(\d+)$", "\n".join(item)) for item in (first_options, options))
-        ports = dict(zip(old, new, strict=True))
-        return re.sub(r"\b\d+\b", lambda match: ports.get(match[0], match[0]), text)
+            (directory / "rocinante.lua").write_text(write(file, *arguments, "--part=script"))
+        return write(file, *arguments)
 
     def _format_nginx(self, form: Form, directory: Path, port: int) -> str:
         method = "ip_hash; " if form.program == "nginx" else "sticky cookie own; "
@@ -301,8 +291,6 @@ class FormLab:
         )
 
     def _start_envoy(self, form: Form, directory: Path, port: int, generated: str) -> Proxy:
-        if form.mode in RELEASED:
-            return self.site.start_envoy(directory, port, generated)
         if form.mode not in (Mode.CONTROL, Mode.HANDOVER):
             config = yaml.safe_load(load_envoy_site(directory, port))
             return self.site.start_envoy(directory, port, self._format_envoy(form, config), generated)

@@ -93,8 +93,6 @@ class Gateway:
         self.reload_firewall()
         enable_forwarding(host)
         self.set_sysctls(read_example("gateway/sysctl.conf"))
-        if software != ROOT:  # the manual of 0.10.0 does not enable the packet counters
-            self.set_sysctls("net.netfilter.nf_conntrack_acct = 0")
 
     def reload_firewall(self) -> None:
         self.host.run("nft", "-f", "-", text="flush ruleset\n" + read_firewall())

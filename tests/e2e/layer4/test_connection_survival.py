@@ -153,10 +153,8 @@ def test_full_backend_keeps_its_connections_while_each_gateway_sees_one_directio
 
 @pytest.mark.parametrize("old_site", [None, 1, 2], ids=["current", "dc1_previous", "dc2_previous"])
 def test_sites_keep_40_flows_through_moves_deaths_and_a_healed_wan(directory, old_site):
-    """The agents of 0.10.0 send keepalives, which end idle connections behind Linux NAT. While a site runs that
-    release, the lab has only the ends that tolerate them, and only the other site must send no packets."""
     software = {old_site: extract_release(PREVIOUS_RELEASE)} if old_site else {}
-    with RoutedLab(directory, REALISTIC._replace(has_nat=not old_site), wan_delay_s=0.02, software=software) as lab:
+    with RoutedLab(directory, REALISTIC, wan_delay_s=0.02, software=software) as lab:
         start_echo_servers(lab)
         lab.start_gateways(describe_for_both_releases)
         first, second, _ = lab.gateways
@@ -167,9 +165,7 @@ def test_sites_keep_40_flows_through_moves_deaths_and_a_healed_wan(directory, ol
         record_own_packets(lab.gateways)
 
         def assert_undisturbed():
-            assert (
-                list_disturbed([item for item in lab.gateways if item.software not in software.values()], flows) == []
-            )
+            assert list_disturbed(lab.gateways, flows) == []
 
         def move_to(site):
             lab.wait_for_replication()
