@@ -2,6 +2,7 @@
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
   vars:
+    checked_hosts: [] # a backup changes nothing, and must not wait for a host that is down
     summary_groups: [rocinante]
     summary_catch_up: A datacenter is saved only if the run includes one of its hosts. Run backup.yml for the others.
 

@@ -4,6 +4,7 @@
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
   vars:
+    checked_hosts: ["{{ facts_hosts_pattern }}", "!{{ membership_host | default('none', true) }}"]
     summary_next_step: "Remove {{ membership_host | default('') }} from the inventory, and run site.yml to update the other nodes."
 
 - name: Run the preflight checks

@@ -2,6 +2,7 @@
 - name: Check the inventory
   ansible.builtin.import_playbook: inventory.yml
   vars:
+    checked_hosts: ["{{ facts_hosts_pattern }}"]
     summary_groups: [rocinante]
     summary_catch_up: To restart them too, run restart.yml with a --limit that includes them.
 

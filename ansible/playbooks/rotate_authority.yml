@@ -19,7 +19,7 @@
         name: facts
         tasks_from: whole
       vars:
-        facts_common: rocinante_tls_directory
+        facts_common: rocinante_tls_authority
         facts_playbook: playbooks/rotate_authority.yml
 
     - name: Verify that a majority serves

@@ -24,13 +24,6 @@ CONTROL_MACHINE: Final = "the control machine"
 WARNING: Final = "WARNING:"
 
 
-def unpack(result: Any) -> tuple[str, Any, Any]:
-    """Returns the host name, the task and the values of a result. They are public from ansible-core 2.19 on."""
-    if hasattr(result, "result"):
-        return result.host.name, result.task, result.result
-    return result._host.name, result._task, result._result
-
-
 def list_warnings(values: dict[str, Any]) -> Iterable[str]:
     """Yields the warnings of a task's result, including those of its loop."""
     for item in (values, *values.get("results", ())):
@@ -83,7 +76,7 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
         self._has_played |= self._in_collection
 
     def _record_change(self, result: Any, suffix: str = "") -> None:
-        host, task, values = unpack(result)
+        host, task, values = result.host.name, result.task, result.result
         if self._in_collection and values.get("changed"):
             target = CONTROL_MACHINE if task.delegate_to == "localhost" else task.delegate_to or host
             self._changes.setdefault(target, []).append(task.name + suffix)
@@ -94,7 +87,7 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
     def v2_runner_on_ok(self, result: Any) -> None:
         if not self._in_collection:
             return
-        _, task, values = unpack(result)
+        task, values = result.task, result.result
         if not task.loop:  # each item may be delegated to another host
             self._record_change(result)
         self._warnings += list_warnings(values)
@@ -110,14 +103,14 @@ class CallbackModule(CallbackBase):  # type: ignore[misc]
         self._record_change(result, " (failed)")
 
     def v2_runner_on_failed(self, result: Any, ignore_errors: bool = False) -> None:
-        host, task, _ = unpack(result)
+        host, task = result.host.name, result.task
         if not task.loop:
             self._record_change(result, " (failed)")
         if not ignore_errors:
             self._last_failures[host] = task.name
 
     def v2_runner_on_unreachable(self, result: Any) -> None:
-        host, task, _ = unpack(result)
+        host, task = result.host.name, result.task
         if not task.ignore_unreachable:
             self._unconfirmed[task.delegate_to or host] = [task.name]  # the connection may have ended after its start
             self._last_failures[host] = "the host is unreachable (exclude it with --limit if it stays down)"

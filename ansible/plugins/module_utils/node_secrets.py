@@ -56,14 +56,10 @@ def _has_mode(name: str) -> bool:
 
 def read() -> dict[str, Any]:
     names = [name for name in (CONFIG, DEFAULT_SECRET, *_MODES) if (DIRECTORY / name).exists()]
-    version = ""
-    with suppress(OSError):
-        version = _run("dpkg-query", "--show", "--showformat=${Version}", "rocinante").stdout
     return {
         "files": {name: (DIRECTORY / name).read_text(errors="replace") for name in names},
         "wrong_modes": [name for name in names if name in _MODES and not _has_mode(name)],
         "units": _list_units(),
-        "supports_secret": not version.startswith("0.10."),
     }
 
 

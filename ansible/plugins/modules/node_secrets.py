@@ -32,11 +32,16 @@ files:
   description: The content of each file that exists.
   returned: if the module reads
   type: dict
+missing_step:
+  description: The result of M(rocinante.cluster.unfinished_upgrade).
+  returned: if the module reads
+  type: str
 """
 
 from ansible.module_utils.basic import AnsibleModule
 
 from ..module_utils import node_secrets
+from ..module_utils.unfinished_upgrade import find_missing_step
 
 OPTIONS = {"files": {"type": "dict", "default": {}}, "record": {"type": "str", "default": ""}}
 
@@ -45,7 +50,7 @@ def main() -> None:
     module = AnsibleModule(OPTIONS, supports_check_mode=True, no_log=True)
     try:
         if not (files := module.params["files"]):
-            module.exit_json(**node_secrets.read())
+            module.exit_json(**node_secrets.read(), missing_step=find_missing_step())
         node_secrets.validate(files)
         if not module.check_mode:
             node_secrets.write(files, module.params["record"])

@@ -1,7 +1,7 @@
 """Decides which CAs a group of nodes trusts, and where each node gets its certificate.
 
 A node issues its own certificate from the cluster secret, if that has the key of the current CA. Otherwise it needs
-certificate files: those from the operator's CA, or those that release 0.10 has installed."""
+certificate files from the operator's CA."""
 
 from collections.abc import Sequence
 from datetime import timedelta
@@ -17,6 +17,10 @@ from .rotation import Phase, Rotation
 ROTATE: Final = "playbooks/rotate_authority.yml"
 _ALARM_DAYS: Final = 14
 """A node raises an alarm this long before its certificate expires, and any alarm fails the health gate."""
+_MISSING_KEY: Final = (
+    "the nodes lack the key of their CA. If it is in .certificates, finish the upgrade with 0.11: run that release's "
+    f"site.yml. If the key is lost, or to leave your own CA, run both steps of {ROTATE}"
+)
 _SECRET_HEADER: Final = "# The cluster secret. It grants full access. Written by Ansible: it will be replaced.\n"
 
 
@@ -64,10 +68,11 @@ class Authorities:
         self._keys.append(key)
         return (certificate,)
 
-    def adopt_key(self) -> None:
-        """Takes the CA's key from the directory of release 0.10, unless the nodes have it."""
-        if self._source and not self._is_own and not self._can_sign:
-            self._keys += (self._source.read_previous_file(name) for name in ("authority.key", "next.key"))
+    def check_key(self) -> None:
+        """Verifies that the nodes with certificate files can get new ones."""
+        has_files = any(node.uses_certificate_files for node in self._members)
+        if has_files and not (self._is_own or self._can_sign) and self.rotation.phase is Phase.SETTLED:
+            raise AnsibleError(_MISSING_KEY)
 
     def configure(self) -> None:
         """Creates the first CA, or applies a change of the operator's CA file that needs no rotation."""
@@ -129,17 +134,12 @@ class Authorities:
         """Returns whether the node should issue its own certificate."""
         if self._gets_own_certificate(node):
             return False
-        if self._can_sign and node.report.get("supports_secret", True):
+        if self._can_sign:
             return True
         is_usable = node.uses_certificate_files and node in self._members
-        if not node.is_configured or (is_usable and (self._can_sign or self.rotation.phase is not Phase.SETTLED)):
+        if not node.is_configured or (is_usable and self.rotation.phase is not Phase.SETTLED):
             return False
-        raise AnsibleError(
-            f"{node.host} has release 0.10, which cannot issue its certificate. Run playbooks/upgrade.yml first"
-            if self._can_sign
-            else "the nodes lack the key of their CA. Set rocinante_tls_directory to the directory with its "
-            f"authority.key for one run. If the key is lost, or to leave your own CA, run both steps of {ROTATE}"
-        )
+        raise AnsibleError(_MISSING_KEY)
 
     def build_files(self, node: Node, tokens: str, *, installs_certificate: bool) -> dict[str, str | None]:
         if not self.rotation.items:  # a new host may have the CA of an earlier cluster
@@ -156,7 +156,7 @@ class Authorities:
         if installs_certificate and self._gets_own_certificate(node):
             result |= self._load_certificate(node)
         elif self.rotation.revoked and not self._is_own and not node.uses_certificate_files:
-            result |= dict.fromkeys((files.CERTIFICATE, files.KEY))  # not even a rollback can use them now
+            result |= dict.fromkeys((files.CERTIFICATE, files.KEY))  # their CA is revoked
         return result
 
     def _load_certificate(self, node: Node) -> dict[str, str]:

@@ -72,14 +72,6 @@ class Node:
         self._loader.cleanup_tmp_file(decrypted)
         return content.decode(json.detect_encoding(content), "replace")
 
-    def read_previous_file(self, name: str) -> str:
-        """Returns a file of the directory in which release 0.10 kept the secrets. It may be outdated, or belong to
-        another cluster, so the caller must verify that the nodes accept the content."""
-        directories = (
-            [self.option("tls_directory")] if self.option("tls_directory") else [".certificates", "certificates"]
-        )
-        return next(filter(None, (self.read_local_file(f"{directory}/{name}") for directory in directories)), "")
-
     @property
     def cluster(self) -> str:
         return str((self.option("settings", {}) or {}).get("name") or self.option("cluster"))

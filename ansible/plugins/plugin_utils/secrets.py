@@ -55,25 +55,30 @@ class SecretsPlan:
         self._nodes, self._callers, self._step, self._is_securing = nodes, callers, step, is_securing
         self._play_hosts = play_hosts
         self._members = _select_members(nodes, joining, ignores_leftovers=step == "check")
+        self._check_previous_upgrade()
         self._targets = [node for node in nodes if node in self._members or node.is_configured]
         self._tokens = [Tokens(group, self._members) for group in group_nodes(nodes, "tokens")]
-        groups = group_nodes(nodes, "tls_directory", "tls_authority")
+        groups = group_nodes(nodes, "tls_authority")
         self._authorities = [Authorities(group, self._members) for group in groups]
         self._check_open_clusters()
         if len(self._tokens) > 1 and not all(tokens.configured for tokens in self._tokens):
             raise AnsibleError("rocinante_tokens must be set for all nodes or for none")
         for datacenter in {node.datacenter for node in nodes}:
             if sum(any(node.datacenter == datacenter for node in group) for group in groups) > 1:
-                raise AnsibleError(f"the nodes of {datacenter} differ in rocinante_tls_authority or its directory")
+                raise AnsibleError(f"the nodes of {datacenter} differ in rocinante_tls_authority")
+
+    def _check_previous_upgrade(self) -> None:
+        """Covers the nodes outside the run, which playbooks/inventory.yml does not contact."""
+        steps = [f"{node.host} {step}." for node in self._members if (step := node.report["missing_step"])]
+        if steps:
+            raise AnsibleError(f"Finish the upgrade with 0.11 and its collection first. {' '.join(steps)}")
 
     def _check_open_clusters(self) -> None:
         if self._is_securing or not any(tokens.is_open and not tokens.configured for tokens in self._tokens):
             return
-        upgrade = f"upgrade it with -e '{{rocinante_tokens: [{ANONYMOUS}]}}', and then "
-        is_old = not all(node.report["supports_secret"] for node in self._members)
         raise AnsibleError(
             "The cluster is open: any client without a token has full access. To secure it without an interruption, "
-            f"{upgrade if is_old else ''}{_SECURE}. To keep it open, {_STAY_OPEN}"
+            f"{_SECURE}. To keep it open, {_STAY_OPEN}"
         )
 
     def run(self) -> dict[str, Any]:
@@ -83,6 +88,8 @@ class SecretsPlan:
                     f"The configuration of {', '.join(hosts)} has no `auth`, so the new release would refuse to start. "
                     "Run site.yml with the installed package first"
                 )
+            for authorities in self._authorities:
+                authorities.check_key()
             return {"writes": []}
         if self._targets:
             require_quorum(self._nodes, self._members)
@@ -111,14 +118,11 @@ class SecretsPlan:
     def _change_authorities(self) -> None:
         for authorities in self._authorities:
             if any(node.is_configured and self._choose_tls(node) != "false" for node in authorities.nodes):
-                authorities.adopt_key()
                 if not self._step.startswith("authority_"):
                     authorities.configure()
                 if self._step == "recover":
                     authorities.recover()
         for authorities in self._select(self._authorities, "authority_"):
-            if old := [node.host for node in self._members if not node.report["supports_secret"]]:
-                raise AnsibleError(f"{', '.join(old)} still have release 0.10. Run playbooks/upgrade.yml first")
             getattr(authorities, self._step.removeprefix("authority_"))()
 
     def _list_peers(self, node: Node) -> list[Node]:

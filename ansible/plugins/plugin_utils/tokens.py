@@ -21,7 +21,7 @@ from .rotation import Phase, Rotation
 PREFIX: Final = "ansible-"
 """Begins the name of each generated caller."""
 _OPERATOR: Final = "operator"
-"""The caller of the login token that release 0.10 generated. The next rotation revokes it."""
+"""The caller of the login token of a cluster that release 0.10 deployed. It lasts until the next rotation."""
 _ACCESS_HEADER: Final = "# Written by Ansible from the inventory: it will be replaced.\n"
 _PERMISSIONS_MAX: Final = 100
 _TOKENS_MAX: Final = 8
@@ -101,12 +101,7 @@ class Tokens:
 
     def _find_token(self, name: str) -> str:
         """Returns the token that a caller's agents have, even if the access file has lost it."""
-        if self._source and (token := self._source.record.get("callers", {}).get(name)):
-            return str(token)
-        if not self._source or name not in self._installed:
-            return ""
-        token = self._source.read_previous_file(f"{name}.token").strip()
-        return token if hash_token(token) in self._hashes[name] else ""
+        return str(self._source.record.get("callers", {}).get(name, "")) if self._source else ""
 
     def _use_token(self, name: str, token: str) -> None:
         self.caller_tokens[name] = token

@@ -1,4 +1,4 @@
-"""Reads inventory variables as built-in types, in the same way with every supported release of ansible-core."""
+"""Reads inventory variables as built-in types."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -31,9 +31,6 @@ def read_variable(variables: Mapping[str, Any], name: str, default: object = Non
     if name not in variables:
         return default
     try:
-        value = to_plain(variables[name])
+        return to_plain(variables[name])
     except AnsibleUndefinedVariable, UndefinedError:
         raise UndefinedValue(name) from None
-    if "{{" in str(value):  # before ansible-core 2.19, such a template is returned as it is
-        raise UndefinedValue(name)
-    return value

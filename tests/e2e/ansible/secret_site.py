@@ -38,7 +38,7 @@ class Site:
         } | {"lb": {"playbook_dir": str(root)}}
         self.groups = {"rocinante": list("abcd"), "rocinante_gateways": ["lb"]}
         self.down = ""
-        self.on_previous_release = ""
+        self.missing_steps: dict[str, str] = {}
         self.loader = DataLoader()
         root.mkdir(exist_ok=True)
 
@@ -55,7 +55,7 @@ class Site:
         with self._enter(host):
             report: dict[str, Any] = node_secrets.read()
         units = ["enabled"] if (self.root / host / "enabled").exists() else []
-        return report | {"units": units, "supports_secret": host not in self.on_previous_release}
+        return report | {"units": units, "missing_step": self.missing_steps.get(host, "")}
 
     def plan(self, step: str = "apply", configured: str = "", **options: object) -> Any:
         hostvars = {name: self.variables | own for name, own in self.hosts.items()}

@@ -199,7 +199,6 @@ def test_backup_falls_back_to_next_host(hosts: LocalHosts) -> None:
 
 
 def test_backup_rejects_stale_snapshot(hosts: LocalHosts) -> None:
-    """The command of release 0.10 saves a node that has lost its leadership or its data in the meantime."""
     del hosts.hosts["z"]
     stale = f"""
 for file; do :; done

@@ -159,11 +159,3 @@ def test_agent_options_have_a_sync_delay_only_if_it_is_set(variables, added):
 def test_gateway_role_has_the_networkd_configuration_of_the_manual():
     template = Path(COLLECTION, "roles/gateway/templates/networkd.conf.j2").read_text()
     assert template.endswith((ROOT / "docs/examples/networkd.conf").read_text())
-
-
-@pytest.mark.slow
-def test_unsupported_ansible_is_rejected_first(tmp_path):
-    program = "import ansible.release as r; r.__version__ = '2.14.18'; from ansible.cli.playbook import main; main()"
-    result = run_ansible(tmp_path, str(BIN / "python"), "-P", "-c", program, "playbooks/gateways.yml")
-    assert result.returncode == 2
-    assert "needs ansible-core 2.17 or later, but this is 2.14.18" in result.stdout

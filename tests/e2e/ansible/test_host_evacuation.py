@@ -11,7 +11,7 @@ from tests.e2e.ansible.directory_host import HostProblem, complete, import_part
 from tests.e2e.ansible.local_hosts import LocalHosts
 
 failover = import_part("failover")
-OLD_RELEASE = CompletedProcess((), 2, "", "No such command")
+INVALID_CONFIGURATION = CompletedProcess((), 2, "", "unknown key")
 
 
 def report_status(outcome, lost=7, place="lb1", kind="gateway", state="active", successors=0):
@@ -74,7 +74,7 @@ def test_evacuation_waits_for_another_move_and_overrules_an_earlier_failure(node
     assert evacuate() == {"has_moved": True, "message": "moved"}
 
 
-@pytest.mark.parametrize("result", [report_move("not_verified"), report_move("refused"), OTHER_OWNER, OLD_RELEASE])
+@pytest.mark.parametrize("result", [report_move("not_verified"), report_move("refused"), OTHER_OWNER])
 def test_safe_host_is_changed_without_a_move_that_cannot_be_made(node, result):
     node.results = [result]
     assert evacuate()["notices"] == []
@@ -128,7 +128,7 @@ def test_host_without_the_package_only_gets_a_warning(tmp_path, monkeypatch):
     assert notice.startswith("it is unknown whether its connections would survive: env: ")
 
 
-@pytest.mark.parametrize("result", [OTHER_OWNER, report_error(FailedPrecondition), report_error(NotFound), OLD_RELEASE])
+@pytest.mark.parametrize("result", [OTHER_OWNER, report_error(FailedPrecondition), report_error(NotFound)])
 def test_return_leaves_alone_what_no_run_has_evacuated(node, result):
     node.results = [result]
     assert end_evacuation() == {}
@@ -149,8 +149,8 @@ def test_failed_return_stops_the_run(node, monkeypatch, result):
     assert "rocinante failover return lb1" in end_evacuation(allows_outage=True)["notices"][0]
 
 
-def test_invalid_configuration_is_not_mistaken_for_an_old_release(node):
-    node.statuses, node.results = [OLD_RELEASE], [OLD_RELEASE]
+def test_return_fails_with_an_invalid_configuration(node):
+    node.results = [INVALID_CONFIGURATION]
     with pytest.raises(HostProblem, match="lb1 may still be evacuated"):
         end_evacuation()
 

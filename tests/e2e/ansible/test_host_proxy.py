@@ -249,16 +249,6 @@ def test_layer4_services_get_files_and_probes_until_they_are_removed(host, web, 
     assert not list(host.root.glob("etc/nginx/rocinante-stream.*"))
 
 
-def test_upgrade_accepts_the_options_in_a_record_of_the_previous_release(host, web):
-    host.deploy(host.build_request({"web": web}))
-    record = host.root / import_part("proxy").ManagedProxy().record_path.lstrip("/")
-    options = "--fallback --no-guess --agent-timeout 5 --no-leases"
-    record.write_text(record.read_text().replace('"options": ""', f'"options": "{options}"'))
-    host.version = "0.19.0"
-    assert host.deploy({}) == []
-    assert "secure_link" not in host.read("/etc/nginx/conf.d/rocinante.conf")
-
-
 @pytest.mark.extended
 def test_rollback_keeps_files_that_the_older_release_cannot_generate(host, web, monkeypatch):
     host.deploy(host.build_request({"web": web}))

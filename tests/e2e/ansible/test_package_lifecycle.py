@@ -226,16 +226,16 @@ def test_upgrade_rejects_skipped_release(node: OverlayHost, version: str, peers:
     assert "changed=0" in output
 
 
-def test_upgrade_rejects_cluster_that_is_held_at_a_version_that_is_not_served(node: OverlayHost) -> None:
-    node.write_file("/run/test/rules", "7")
-    tasks = [{"import_role": {"name": "gate"}}, {"import_role": {"name": "install", "tasks_from": "plan"}}]
-    status, output = node.run_playbook(
-        [{"hosts": "a", "roles": ["facts"], "tasks": tasks}],
-        rocinante_package=str(build_package(node.directory, NEW_VERSION)),
-    )
+@pytest.mark.parametrize("playbook", ["upgrade.yml", INSTALL_PLAYS], ids=["rollback", "installation"])
+def test_package_before_0_11_is_rejected(host: OverlayHost, playbook: str | list[dict[str, object]]) -> None:
+    host.sh(f"dpkg --install {build_package(host.directory, '0.11.0')}")
+    host.write_file("/run/test/peers", "0.11.0")
+    package = str(build_package(host.directory, "0.10.0"))
+    status, output = host.run_playbook(playbook, "--limit=a", rocinante_package=package)
     assert status != 0
-    assert f"is at cluster version 7, and {NEW_VERSION} serves requests only from version 8 on" in last_error(output)
+    assert "is 0.10.0, and this collection needs 0.11 or later" in last_error(output), output
     assert "changed=0" in output
+    assert host.package_status() == "installed 0.11.0"
 
 
 def test_rollback_rejects_unreadable_configuration_before_stopping_node(node: OverlayHost) -> None:
@@ -313,11 +313,8 @@ def test_failed_upgrade_restores_previous_package(node: OverlayHost, fault: str,
     assert node.sh(f"ls {CACHE_DIR}").split() == [f"rocinante_{OLD_VERSION}.deb", f"rocinante_{NEW_VERSION}.deb"]
 
 
-def test_upgrade_reports_the_hold_whatever_the_option_of_the_previous_release(node: OverlayHost) -> None:
+def test_upgrade_reports_the_hold(node: OverlayHost) -> None:
     node.write_file("/run/test/on-start", """echo '8, "upgrade_held": true' >rules""")
-    inventory = json.loads(json.dumps(INVENTORY))
-    inventory["rocinante"]["vars"]["rocinante_hold_upgrades"] = False
-    node.write_file("/run/test/hosts.yml", json.dumps(inventory))
     status, output = run_upgrade(node, build_package(node.directory, NEW_VERSION))
     assert status == 0, output
     assert "The upgrade of dc1 is held at cluster version 8" in output

@@ -1,8 +1,9 @@
-"""Tests how the collection derives tokens and callers from the nodes. The molecule scenarios `default`, `adoption` and
-`upgrade` do that with real hosts."""
+"""Tests how the collection derives tokens and callers from the nodes. The molecule scenarios `default` and `upgrade`
+do that with real hosts."""
 
 import shutil
 import subprocess
+from pathlib import Path
 
 import pytest
 import yaml
@@ -12,13 +13,14 @@ from ansible.parsing.vault import VaultLib, VaultSecret
 from rocinante.flows.key import zone_for_group
 from rocinante.server.auth.policy import hash_token
 from tests.e2e.ansible.commands import COLLECTION
-from tests.e2e.ansible.secret_site import AUTHORITY_STEPS, TOKEN_STEPS, Site, node_secrets
+from tests.e2e.ansible.secret_site import AUTHORITY_STEPS, TLS_FILES, TOKEN_STEPS, Site, node_secrets
 from tests.e2e.hosts.readme import format_script, list_steps
 from tests.support.ca import CertificateAuthority
 
 TCP = {"mqtt": {"protocol": "tcp", "backends": []}}
 WEB = {"web": {"backends": []}}
 FIRST, SECOND = "first-0123456789abcdef", "second-0123456789abcdef"
+OPERATOR = "operator-0123456789abcdef"
 
 
 @pytest.fixture
@@ -91,7 +93,7 @@ def test_caller_may_have_a_token_that_includes_the_ca(site):
 def test_clusters_with_one_inventory_directory_share_nothing(site, tmp_path):
     staging = Site(tmp_path / "staging")
     staging.variables = site.variables
-    install_previous_release(site)
+    site.deploy()
     staging.deploy()
     assert site.find_accepting(staging.read_token()) == ""
     assert (staging.root / "a/tls/authority.crt").read_text() != (site.root / "a/tls/authority.crt").read_text()
@@ -279,67 +281,50 @@ def test_invalid_variable_is_refused(site, variables, message):
         site.deploy()
 
 
-def install_previous_release(site):
-    """Writes the files of release 0.10 with generated secrets, and returns its directory on the control machine."""
-    directory = site.root / ".certificates"
-    authority = CertificateAuthority(directory)
-    tokens = {name: f"{name}-0123456789abcdef" for name in ("node", "operator", "gateway")}
-    for name, token in tokens.items():
-        (directory / f"{name}.token").write_text(f"{token}\n")
-    callers = [
-        {"name": f"ansible-{name}", "token": [hash_token(tokens[name])], "may": [may]}
-        for name, may in (("gateway", "flows: write"), ("operator", "admin"))
-    ]
+def install_without_key(site):
+    """Writes certificate files from a CA whose key no node has, and a login token as release 0.10 generated it."""
+    authority = CertificateAuthority(site.root / "ca")
+    callers = [{"name": "ansible-operator", "token": [hash_token(OPERATOR)], "may": ["admin"]}]
     for host in "abcd":
         etc, issued = site.root / host, authority.files(host)
         (etc / "tls").mkdir(parents=True)
         for kind, path in site.locate_tls_files(host).items():
             shutil.copy(getattr(issued, kind), path)
-        for name, text in (("tokens", tokens["node"]), ("access.yaml", yaml.safe_dump({"callers": callers}))):
+        for name, text in (("tokens", FIRST), ("access.yaml", yaml.safe_dump({"callers": callers}))):
             (etc / name).touch(0o640)
             (etc / name).write_text(text)
         auth = {"tokenFile": str(etc / "tokens"), "accessFile": str(etc / "access.yaml")}
         site.write_config(host, auth=auth, tls=site.locate_tls_files(host))
-    return directory
 
 
-@pytest.mark.parametrize("is_encrypted", [False, True])
-def test_previous_release_keeps_its_ca_and_tokens_and_then_needs_no_directory(site, is_encrypted):
-    directory = install_previous_release(site)
-    authority = (directory / "authority.crt").read_text()
-    if is_encrypted:
-        secrets = [("default", VaultSecret(b"password"))]
-        for path in (*directory.glob("*.token"), directory / "authority.key"):
-            path.write_bytes(VaultLib(secrets).encrypt(path.read_bytes()))
-        with pytest.raises(AnsibleError, match="pass its vault password"):
-            site.deploy()
-        site.loader.set_vault_secrets(secrets)
-    site.on_previous_release = "d"
-    assert not site.deploy("ad")["nodes"]["d"]["uses_secret"]
-    site.assert_connected()
-    shutil.rmtree(directory)
-    site.on_previous_release = ""
-    assert all(node["uses_secret"] for node in site.deploy()["nodes"].values())
-    assert get_agent_token(site.run("narrow")) == "gateway-0123456789abcdef"
-    assert site.find_accepting("operator-0123456789abcdef") == site.find_accepting("node-0123456789abcdef") == "abcd"
-    assert (site.root / "b/tls/authority.crt").read_text() == authority
+def test_login_token_of_an_earlier_release_lasts_until_a_rotation(site):
+    install_without_key(site)
+    site.run("narrow")
+    assert site.find_accepting(OPERATOR) == "abcd"
     site.run(*TOKEN_STEPS)
-    assert site.find_accepting("operator-0123456789abcdef") == ""
+    assert site.find_accepting(OPERATOR) == ""
 
 
-def test_outdated_directory_supplies_neither_a_token_nor_a_ca(site, tmp_path):
-    directory = install_previous_release(site)
-    (directory / "gateway.token").write_text(FIRST)
-    CertificateAuthority(tmp_path / "other")
-    shutil.copy(tmp_path / "other/authority.key", directory)
-    with pytest.raises(AnsibleError, match="lack the key of their CA"):
-        site.deploy()
-    token = get_agent_token(site.run())
-    assert [site.find_accepting(each) for each in (FIRST, token, "gateway-0123456789abcdef")] == ["", "abcd", "abcd"]
+@pytest.mark.parametrize(("step", "configured"), [("upgrade", ""), ("check", "abcd"), ("apply", "a")])
+def test_nodes_without_the_key_of_their_ca_are_refused(site, step, configured):
+    install_without_key(site)
+    files = site.read_files()
+    with pytest.raises(AnsibleError, match=r"lack the key of their CA.*finish the upgrade with 0\.11"):
+        site.run(step, configured=configured)
+    assert site.read_files() == files
 
 
-def test_lost_directory_is_replaced_by_a_rotation_of_the_ca(site):
-    shutil.rmtree(install_previous_release(site))
+def test_upgrade_needs_no_key_with_an_own_ca_or_during_a_rotation(site):
+    install_without_key(site)
+    site.variables["rocinante_tls_authority"] = "ca/authority.crt"
+    assert site.run("upgrade") == {"writes": []}
+    del site.variables["rocinante_tls_authority"]
+    site.run("authority_accept")
+    assert site.run("upgrade") == {"writes": []}
+
+
+def test_lost_key_is_replaced_by_a_rotation_of_the_ca(site):
+    install_without_key(site)
     assert site.run(*AUTHORITY_STEPS[:2])["nodes"]["a"]["changes_certificate"]
     for host in "abcd":
         site.deploy(host)
@@ -349,22 +334,33 @@ def test_lost_directory_is_replaced_by_a_rotation_of_the_ca(site):
     assert not (site.root / "a/tls/node.key").exists()
 
 
-def test_lost_majority_needs_no_directory(site):
-    shutil.rmtree(install_previous_release(site))
+def test_lost_majority_needs_no_key(site):
+    install_without_key(site)
     for host in "ab":
         shutil.rmtree(site.root / host)
     assert "rotate_authority.yml" in site.deploy("abc", "recover")["next_step"]
     site.assert_connected()
-    assert site.find_accepting("operator-0123456789abcdef") == "abcd"
+    assert site.find_accepting(OPERATOR) == "abcd"
 
 
-def test_previous_release_gets_no_secret_that_it_cannot_use(site):
-    site.on_previous_release = "abcd"
-    with pytest.raises(AnsibleError, match=r"a has release 0\.10"):
+def test_unfinished_upgrade_of_a_node_outside_the_run_is_refused(site):
+    site.deploy()
+    site.missing_steps = {"d": "has release 0.10.0"}
+    with pytest.raises(AnsibleError, match=r"Finish the upgrade with 0\.11.* d has release 0\.10\.0"):
+        site.deploy("a")
+
+
+def test_vaulted_files_of_an_own_ca_need_their_password(site):
+    issued = CertificateAuthority(site.root / "ca").files("node")
+    site.variables |= {f"rocinante_tls_{kind}": str(getattr(issued, kind)) for kind in TLS_FILES}
+    secrets = [("default", VaultSecret(b"password"))]
+    key = Path(issued.key)
+    key.write_bytes(VaultLib(secrets).encrypt(key.read_bytes()))
+    with pytest.raises(AnsibleError, match="pass its vault password"):
         site.deploy()
-    install_previous_release(site)
-    with pytest.raises(AnsibleError, match=r"still have release 0\.10"):
-        site.run("authority_accept")
+    site.loader.set_vault_secrets(secrets)
+    site.deploy()
+    site.assert_connected()
 
 
 def test_caller_keeps_its_permissions_until_no_agent_needs_them(site):

@@ -8,4 +8,4 @@ rocinante:
     dc1a: {ansible_host: 10.81.1.11}
 rate_limits:
   hosts:
-    dc1a: {ratelimit_listen: "127.0.0.1:8081"}  # the previous release has no socket
+    dc1a:

@@ -34,12 +34,6 @@
         chdir: "{{ lab_source }}"
       changed_when: true
 
-    - name: Correct the path of its shell, which Debian 13's keepalived rejects
-      ansible.builtin.replace:
-        path: "{{ lab_directory }}/ansible/roles/gateway/templates/keepalived.conf.j2"
-        regexp: '"/bin/sh '
-        replace: '"/usr/bin/sh '
-
     - name: Deploy the node and the gateways
       ansible.builtin.include_tasks: ../tasks/run.yml
       vars:

@@ -18,8 +18,7 @@ RECOVERY_TIMEOUT_S = 30.0
 OTHER_MOVE_TIMEOUT_S = 90.0
 _KERNEL_KINDS: Final = ("gateway", "director")
 _UNAVAILABLE: Final = "unavailable"
-_USAGE_STATUS: Final = 2
-_NOT_EVACUATED_BY_OWNER: Final = ("NOT_FOUND", "FAILED_PRECONDITION", "PERMISSION_DENIED", "UNIMPLEMENTED")
+_NOT_EVACUATED_BY_OWNER: Final = ("NOT_FOUND", "FAILED_PRECONDITION", "PERMISSION_DENIED")
 """The error codes of a return that has nothing to do."""
 _OVERRIDE: Final = "To proceed anyway, pass -e rocinante_agent_allow_outage=true"
 
@@ -64,9 +63,6 @@ def _call(*arguments: str) -> Json:
     result = host.execute("env", "ROCINANTE_ERROR_FORMAT=json", "rocinante", "failover", *arguments, "--output=json")
     with suppress(ValueError):
         return dict(json.loads(result.stdout))
-    # An invalid configuration has the same exit status as an unknown subcommand, but fails `status` too.
-    if result.returncode == _USAGE_STATUS and arguments[0] != "status" and "services" in _call("status"):
-        return {"code": "UNIMPLEMENTED", "reason": "", "message": "the node's release cannot move traffic"}
     with suppress(ValueError, LookupError):
         return dict(json.loads(result.stderr.splitlines()[-1])["error"])
     return {"message": result.stderr.strip()[-300:]}

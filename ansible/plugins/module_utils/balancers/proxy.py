@@ -25,7 +25,7 @@ from .balancer import Balancer, Change
 from .files import Files, digest, locate, read_file, read_files, read_json, select_changed, write_files
 from .host import HostProblem, Json, get_package_version, is_active, is_enabled, run, succeeds, wait_until
 from .proxy_binding import SYSCTL_FILE, format_sysctls, list_binding_warnings
-from .proxy_files import generate_files, remove_former_options, select_paths
+from .proxy_files import generate_files, select_paths
 from .proxy_probes import check_probes, is_local, list_probes, parse_probe_url, send_probe
 from .proxy_process import list_nginx_workers, reload_proxy, validate
 from .sockets import accepts_connections
@@ -42,9 +42,7 @@ class ManagedProxy(Balancer):
 
     def prepare(self, request: Json) -> Change:
         old = read_json(self.record_path)
-        settings = request.get("settings")
-        if not settings:
-            settings = old["settings"] | {"options": remove_former_options(old["settings"]["options"])}
+        settings = request.get("settings") or old["settings"]
         proxy = settings["proxy"]
         services = request.get("services", read_file(SERVICES) or "")
         options = request.get("options", read_file(OPTIONS))

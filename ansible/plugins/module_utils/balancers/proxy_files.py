@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from typing import Final
 
@@ -58,9 +57,4 @@ def find_generated_files(proxy: str) -> dict[str, str]:
     """Returns the generator's arguments for each generated file in the proxy's directory."""
     paths = [path for path in list_files(f"/etc/{proxy}", "**/*") if locate(path).is_file() and COPY_SUFFIX not in path]
     headers = {path: GENERATED_HEADER.match(read_file(path) or "") for path in paths}
-    return {path: remove_former_options(header[1]) for path, header in headers.items() if header}
-
-
-def remove_former_options(arguments: str) -> str:
-    """Converts the generator's arguments in a record or a file of 0.10.0."""
-    return re.sub(r" ?--(fallback|no-guess|agent-timeout[ =]\d+|part upstreams)", "", arguments)
+    return {path: header[1] for path, header in headers.items() if header}

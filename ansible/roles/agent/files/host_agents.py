@@ -207,8 +207,7 @@ def apply() -> None:
             if action == "reload":
                 unit.marker("reloaded").touch()
             elif (helper := _HELPER_UNITS.get(unit.kind, "")) in list_services():
-                is_installed = (ROOT / f"lib/systemd/system/{helper}.service").exists()  # a rollback can remove it
-                run("systemctl", "try-restart" if is_installed else "stop", helper)
+                run("systemctl", "try-restart", helper)
             print(action, unit.name)
 
 

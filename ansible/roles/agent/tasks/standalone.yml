@@ -1,4 +1,11 @@
 ---
+- name: Check the control machine, if the playbook is not one of the collection
+  ansible.builtin.include_role:
+    name: facts
+    tasks_from: controller
+  when: facts_summary is undefined
+  run_once: true
+
 - name: Inspect the host
   ansible.builtin.import_tasks: inspect.yml
 

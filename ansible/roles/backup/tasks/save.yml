@@ -6,7 +6,6 @@
 
 - name: Save the state
   block:
-    # Before an upgrade the host has release 0.10, whose command saves the given node even if its data is stale.
     - name: Save a snapshot
       ansible.builtin.command:
         argv:
@@ -21,6 +20,7 @@
         creates: "{{ backup_scratch }}/{{ backup_name }}"
       register: backup_saved
 
+    # This playbook refuses no release, so it does not rely on the command's own check.
     - name: Verify that the snapshot has every committed entry
       ansible.builtin.assert:
         that: (backup_saved.stdout | from_json)['index'] >= backup_status_nodes | map(attribute='commit') | max

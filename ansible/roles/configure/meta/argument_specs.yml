@@ -40,12 +40,6 @@ argument_specs:
         description: >-
           Whether nodes and clients use TLS: true, false, or C(both), which also accepts plaintext. A running cluster is
           migrated one node at a time. By default, a new cluster uses TLS unless it is open, and a running one does not change.
-      configure_tls_directory:
-        type: str
-        default: "{{ rocinante_tls_directory | default('') }}"
-        description: >-
-          The directory in which release 0.10 kept the CA and the tokens, by default C(.certificates) next to the
-          inventory. It is read only until the nodes have them.
       configure_tls_names:
         type: list
         elements: str

@@ -9,7 +9,6 @@
       access: "{{ configure_access }}"
       tls: "{{ configure_tls }}"
       tls_names: "{{ configure_tls_names }}"
-      tls_directory: "{{ configure_tls_directory }}"
       tls_authority: "{{ configure_tls_authority }}"
       tls_certificate: "{{ configure_tls_certificate }}"
       tls_key: "{{ configure_tls_key }}"

@@ -45,6 +45,9 @@ argument_specs:
     short_description: Rejects the unedited example inventory, and reports agent groups without the prefix
     description: Contacts no host.
     options: {}
+  controller:
+    short_description: Verifies that the control machine's Python and Ansible are supported
+    options: {}
   locate:
     short_description: Finds a file on the control machine, and sets C(facts_located) to its absolute path
     description: A relative path may be next to the playbook, next to the inventory or in the working directory.

@@ -1,11 +1,6 @@
 ---
-- name: Verify that this version of Ansible is supported
-  ansible.builtin.fail:
-    msg: >-
-      Nothing was done. The collection needs ansible-core 2.17 or later, but this is {{ ansible_version.full }}. Install a newer one:
-      python3 -m venv ~/ansible && ~/ansible/bin/pip install ansible-core && . ~/ansible/bin/activate
-  when: (ansible_version.major, ansible_version.minor) < (2, 17)
-  run_once: true
+- name: Check the control machine
+  ansible.builtin.import_tasks: controller.yml
 
 - name: Verify that the example inventory has been edited
   ansible.builtin.fail:

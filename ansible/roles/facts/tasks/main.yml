@@ -1,4 +1,9 @@
 ---
+- name: Check the control machine, if the playbook is not one of the collection
+  ansible.builtin.include_tasks: controller.yml
+  when: facts_summary is undefined
+  run_once: true
+
 - name: Verify that every node has a datacenter and valid ports
   ansible.builtin.fail:
     msg: "{{ facts_invalid_nodes | join('. ') }}"
@@ -12,21 +17,21 @@
 
 - name: Collect the inventory values of each node
   ansible.builtin.set_fact:
-    facts_nodes: "{{ (facts_nodes_found | default([])) + [facts_found | combine(facts_ports, facts_listen)] }}"
-    facts_nodes_found: "{{ (facts_nodes_found | default([])) + [facts_found | combine(facts_ports, facts_listen)] }}"
+    facts_nodes: "{{ (facts_nodes_found | default([])) + [facts_found | combine(facts_listen)] }}"
+    facts_nodes_found: "{{ (facts_nodes_found | default([])) + [facts_found | combine(facts_listen)] }}"
   vars:
     # Normalize host names, for certificates and to detect duplicates.
     facts_address: >-
       {{ hostvars[item].rocinante_address | default(hostvars[item].ansible_host) | default(item) | lower
          | regex_replace('[.]$', '') }}
     facts_port: "{{ hostvars[item].rocinante_port | default(7400) | int }}"
-    # One expression, because before ansible-core 2.19 a template with a single number yields a string.
-    facts_ports: "{{ {'port': facts_port | int, 'rest': hostvars[item].rocinante_rest_port | default(7401) | int} }}"
     facts_found:
       host: "{{ item }}"
       name: "{{ hostvars[item].rocinante_name | default(item) }}"
       datacenter: "{{ hostvars[item].rocinante_datacenter }}"
       address: "{{ facts_address }}"
+      port: "{{ facts_port }}"
+      rest: "{{ hostvars[item].rocinante_rest_port | default(7401) | int }}"
       endpoint: "{{ '[' ~ facts_address ~ ']' if ':' in facts_address else facts_address }}:{{ facts_port }}"
     facts_listen: "{{ {'listen': hostvars[item].rocinante_listen} if hostvars[item].rocinante_listen is defined else {} }}"
   run_once: true

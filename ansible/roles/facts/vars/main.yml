@@ -25,7 +25,6 @@ facts_known:
   - rocinante_tls_authority
   - rocinante_tls_certificate
   - rocinante_tls_chain
-  - rocinante_tls_directory
   - rocinante_tls_key
   - rocinante_tls_names
   - rocinante_tokens

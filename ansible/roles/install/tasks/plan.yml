@@ -66,15 +66,6 @@
       upgrade.yml for all nodes with each release in turn (docs/upgrades.md)
     quiet: true
 
-# A leader of 0.10 does not finalize that upgrade for an upgraded node, which would then serve no request.
-- name: Verify that the previous upgrade is finalized
-  ansible.builtin.fail:
-    msg: >-
-      Nothing was done. {{ rocinante_datacenter }} is at cluster version {{ gate_rules }}, and {{ install_new_version }} serves requests only from
-      version {{ install_served_cluster_version }} on. First run upgrade.yml with the package that the nodes run and
-      -e rocinante_finalize_upgrade=true
-  when: gate_rules | int < install_served_cluster_version and install_new_release >= install_served_release
-
 - name: Get the start time of the node # noqa: command-instead-of-module  (the module has no such output)
   ansible.builtin.command:
     cmd: systemctl show --property=ExecMainStartTimestamp --timestamp=unix --value rocinante@{{ facts_node.name }}

@@ -16,17 +16,6 @@
   changed_when: false
   when: not ansible_check_mode
 
-- name: Prepare the configuration for a release without a cluster secret
-  ansible.builtin.copy:
-    content: |
-      # Written by Ansible for a rollback: it will be replaced.
-      {{ {'artifact': {'cluster': install_rollback_cluster}} | to_nice_yaml(indent=2, sort_keys=false, width=120) }}
-    dest: "{{ install_rollback_config }}"
-    owner: root
-    group: root
-    mode: "0644"
-  when: install_leaves_secret
-
 - name: Check the configuration files with an older package
   ansible.builtin.command:
     argv:
@@ -35,7 +24,6 @@
       - "{{ lookup('ansible.builtin.file', 'check_older_release.sh') }}"
       - sh
       - "{{ install_file }}"
-      - "{{ install_rollback_config if install_leaves_secret else '' }}"
     expand_argument_vars: false
   register: install_older_check
   changed_when: false
@@ -47,7 +35,6 @@
     msg: >-
       No node or agent was stopped. The configuration of {{ inventory_hostname }} did not pass the check with {{ install_new_version }}:
       {{ install_older_check.stderr }}. Remove the settings that only {{ install_version }} knows, then run this again.
-      {{ 'That release also needs a valid certificate of its own, from the current CA.' if install_leaves_secret else '' }}
   when: install_older_check.rc | default(0) != 0
 
 - name: Find the packages of earlier upgrades

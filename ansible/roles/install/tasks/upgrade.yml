@@ -21,18 +21,6 @@
         name: "rocinante@{{ facts_node.name }}"
         state: stopped
 
-    # Both releases accept it. Without the checksum of its settings, the next run of site.yml restarts the node.
-    - name: Activate the configuration for a release without a cluster secret
-      ansible.builtin.command:
-        argv:
-          - sh
-          - -ec
-          - 'rm -f /etc/rocinante/*.next; echo >"/etc/rocinante/$1.settings"; mv "$0" /etc/rocinante/rocinante.yaml'
-          - "{{ install_rollback_config }}"
-          - "{{ facts_node.name }}"
-      changed_when: true
-      when: install_leaves_secret
-
     - name: Install the package
       ansible.builtin.import_tasks: package.yml
 

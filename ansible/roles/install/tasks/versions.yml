@@ -27,6 +27,13 @@
          else 'cannot be read: ' ~ install_package_info }}
   when: install_package_info is not match('rocinante/')
 
+- name: Verify that the collection can manage the package's release
+  ansible.builtin.fail:
+    msg: >-
+      Nothing was done. {{ install_label }} is {{ install_new_version }}, and this collection needs 0.11 or later. To finish or roll
+      back the upgrade to 0.11, use that release's collection
+  when: install_new_version is match('0[.]([0-9]|10)[.]')
+
 # Uses Debian's version ordering, in which ~ sorts a development build before its release.
 - name: Check whether the package is older than the installed version
   ansible.builtin.command:

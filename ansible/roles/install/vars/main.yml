@@ -38,18 +38,6 @@ install_release_pattern: '([0-9]+)[.]([0-9]+)'
 install_new_release: "{{ install_new_version | regex_findall(install_release_pattern) | first | map('int') | list }}"
 install_current_releases: >-
   {{ install_current_versions | map('regex_findall', install_release_pattern) | map('first') | map('map', 'int') | map('list') | list }}
-# From this release on, a node serves no cluster version below this one.
-install_served_release: [0, 11]
-install_served_cluster_version: 8
-# Release 0.10 knows no cluster secret. A node that returns to it uses the certificate that it had with that release.
-install_cluster: "{{ ((facts_stored.stdout | default('{}') | from_json).yaml | default('{}', true) | from_yaml).artifact.cluster | default({}) }}"
-install_leaves_secret: "{{ install_is_older and install_new_release < [0, 11] and install_cluster.auth.secretFile is defined }}"
-install_rollback_config: /etc/rocinante/rocinante.yaml.rollback
-install_rollback_cluster: >-
-  {{ install_cluster | combine({
-       'auth': install_cluster.auth | dict2items | rejectattr('key', 'equalto', 'secretFile') | items2dict,
-       'tls': {'authority': '/etc/rocinante/tls/authority.crt', 'certificate': '/etc/rocinante/tls/node.crt',
-               'key': '/etc/rocinante/tls/node.key', 'plain': install_cluster.tls.plain | default(false)} }) }}
 install_changes_major: "{{ install_current_releases | map('first') | select('lt', install_new_release[0]) | list | length > 0 }}"
 # The releases between a current version and the new one. The numbers do not show which release ended a major version; the changelog does.
 install_skipped: >-

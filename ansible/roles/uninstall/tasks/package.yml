@@ -23,8 +23,8 @@
       changed_when: true
       when: uninstall_package.stdout != 'config-files'
 
-    # On a purge that script deletes the logs and the agents' state, and in release 0.10 the data. If dpkg kept the
-    # package's record instead, any later clean-up of removed packages would run it.
+    # On a purge that script deletes the logs and the agents' state. If dpkg kept the package's record instead, any
+    # later clean-up of removed packages would run it.
     - name: Remove the package's purge script
       ansible.builtin.file:
         path: /var/lib/dpkg/info/rocinante.postrm

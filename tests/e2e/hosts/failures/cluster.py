@@ -49,7 +49,6 @@ class LabCluster:
     def __init__(self, lab: Lab) -> None:
         self.lab = lab
         self.inventory = lab.directory / "inventory.json"
-        self.certificates = lab.directory / "certificates"
         self.backups = lab.directory / "backups"
 
     def write_inventory(self, hosts: tuple[str, ...], package: Path, settings: dict[str, Any]) -> None:
@@ -59,7 +58,6 @@ class LabCluster:
             "rocinante_settings": settings,
             "rocinante_tls": True,
             "rocinante_tokens": ["anonymous"],
-            "rocinante_tls_directory": str(self.certificates),
             "rocinante_backups": str(self.backups),
             "ansible_user": USER,
             "ansible_ssh_args": "-o ControlMaster=auto -o ControlPersist=300s",  # without compression

@@ -12,7 +12,6 @@ from tests.e2e.hosts.failures.cluster import NODES, SPARE_HOST, InvariantViolati
 from tests.e2e.hosts.failures.operations import BACKUP_KEYS, CURRENT_KEYS, PlaybookOperation, package_path
 from tests.e2e.hosts.failures.runs import RUN_TIMEOUT_S, FailureCase, PlaybookRun
 from tests.e2e.hosts.names import LabError
-from tests.e2e.hosts.packages import extract_collection
 
 BLANK_CHECKPOINT: Final = "blank"
 _FAILED_CHECKPOINT: Final = "failed"
@@ -151,11 +150,7 @@ class CaseRunner:
         cluster, installed = self._cluster, self._operation.initial_package
         cluster.restore_checkpoint(BLANK_CHECKPOINT, tuple(cluster.lab.machines))
         cluster.write_inventory(NODES, package_path(installed), {})
-        command = ["ansible-playbook", "site.yml"]
-        if installed == "previous":  # its nodes need the certificates that its own collection issues
-            extract_collection(cluster.lab.directory)
-            command = ["env", f"--chdir={cluster.lab.directory}/ansible", *command]
-        self._run_checked(command, self._logs / "deployment")
+        self._run_checked(["ansible-playbook", "site.yml"], self._logs / "deployment")
         for key, value in BACKUP_KEYS.items():
             cluster.put(NODES[0], key, value)
         if installed == "now":

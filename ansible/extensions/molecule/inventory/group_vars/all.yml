@@ -8,7 +8,7 @@ lab_tool_python: "{{ lab_source }}/.venv/bin/python"
 lab_packages: /var/lib/rocinante-lab-packages
 # A scenario that needs the previous release starts on it.
 lab_package_options: >-
-  {{ {'smoke': ['--previous'], 'adoption': ['--previous', '--raised'], 'vrrp': ['--previous', '--raised'], 'routed': ['--next'],
+  {{ {'smoke': ['--previous'], 'vrrp': ['--previous', '--raised'], 'routed': ['--next'],
       'sessions': ['--previous', '--raised', '--next'], 'upgrade': ['--previous', '--raised', '--bad']}.get(lab_scenario, []) }}
 lab_inventories: "{{ {'recovery': ['one', 'recovery'], 'vrrp': ['vrrp', 'vrrp_active']}.get(lab_scenario, [lab_scenario]) }}"
 lab_authority: "{{ lab_directory }}/authority.crt"
