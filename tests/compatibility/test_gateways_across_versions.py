@@ -1,14 +1,13 @@
 """Runs a gateway of the previous release beside a current one in the gateway simulation."""
 
 import importlib
-import runpy
 import sys
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
-from rocinante.agents import conntrack
+import rocinante
+from rocinante import agents
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import NO_STATE, ConntrackStatus
 from rocinante.agents.conntrack.gateway import Gateway
@@ -32,21 +31,19 @@ TCP = TCP._replace(reply_destination=TCP.source)
 TCP_V6 = TCP._replace(**IPV6_ADDRESSES | {"reply_source": parse_address("2001:db8:1::5", "")})
 UDP = TCP._replace(protocol=17, tcp_state=NO_STATE, timeout_s=120)
 OLD, NEW = 0, 1
+OLD_PACKAGES = ("rocinante.agents.conntrack", "rocinante.flows")
 
 
 @pytest.fixture(scope="module")
 def old_gateway_class():
-    """The `Gateway` of the previous release, with its own modules of the conntrack package and its flow extensions."""
-    path = extract_release(PREVIOUS_RELEASE) / "rocinante" / "agents" / "conntrack"
-    prefix = f"{conntrack.__name__}."
-    with mock.patch.dict(sys.modules), mock.patch.dict(vars(conntrack)):
-        for name in [name for name in sys.modules if name.startswith(prefix)]:
+    """The `Gateway` of the previous release, with its own packages for conntrack and for flows."""
+    path = extract_release(PREVIOUS_RELEASE) / "rocinante"
+    with mock.patch.dict(sys.modules), mock.patch.dict(vars(rocinante)), mock.patch.dict(vars(agents)):
+        for name in [name for name in sys.modules if name.startswith(OLD_PACKAGES)]:
             del sys.modules[name]
-            delattr(conntrack, name.removeprefix(prefix))
-        extensions = runpy.run_path(str(path.parents[1] / "flows" / "extensions.py"))
-        sys.modules["rocinante.flows.extensions"] = SimpleNamespace(**extensions)
-        conntrack.__path__ = [str(path)]
-        module = importlib.import_module(f"{prefix}gateway")
+        rocinante.__path__ = [str(path)]
+        agents.__path__ = [str(path / "agents")]
+        module = importlib.import_module("rocinante.agents.conntrack.gateway")
     assert module.__file__.startswith(str(path))
     return lambda scope, install, **options: module.Gateway(scope, module.InstallMode(install), **options)
 
