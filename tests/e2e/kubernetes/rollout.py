@@ -146,7 +146,7 @@ class RolloutScenario:
             ],
         }
         if has_logins:
-            command = ["python3", "-c", Path(login_app.__file__).read_text()]
+            command = ["/opt/rocinante/bin/python3", "-c", Path(login_app.__file__).read_text()]
             change = {"op": "replace", "path": "/spec/template/spec/containers/0/command", "value": command}
             kustomization["patches"] = [
                 {"target": {"kind": "Deployment", "name": "web"}, "patch": json.dumps([change])}
