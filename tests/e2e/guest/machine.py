@@ -97,7 +97,7 @@ def boot_guest(directory: Path, ports: Sequence[int]) -> Iterator[GuestLab]:
     if not Path(os.__file__).stat().st_mode & stat.S_IROTH:
         raise GuestError(
             f"the agent runs as an ordinary user, but only its owner can read the Python in {sys.base_prefix}: "
-            "run `make distclean`, and set PYTHON=/usr/bin/python3"
+            "run `make distclean`, and set PYTHON to one that all users can read"
         )
     _prepare_kernel()
     for package in ("rocinante", "tests/e2e/guest"):

@@ -1,8 +1,8 @@
 """A bytecode cache shared by all test hosts. This file is installed on each host as `sitecustomize`.
 
-Ansible sends every task as a zip file of sources, which Python compiles twice, and the package's postinst compiles all
+Ansible sends every task as a zip file of sources, which Python compiles twice, and the postinst of 0.11 compiles all
 of its libraries. The cache is keyed by the Python version and the source text, so it returns the same code as the
-compiler. Only Ansible modules and `compileall` use it. Nodes and commands run as they do on any other host."""
+compiler. Only Ansible modules and `compileall` use it. They run with the distribution's Python, from 3.11 on."""
 
 # ruff: noqa: PTH105, PTH123 - importing pathlib would slow down every task
 

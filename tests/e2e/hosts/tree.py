@@ -63,7 +63,7 @@ PACKAGES: Final = (
     "systemd-sysv",
 )
 EXTRA_PACKAGES: Final = {
-    "debian13": ("python3-plyvel",),  # a dependency on this release; hosts cannot reach a mirror
+    "debian13": ("python3-plyvel",),  # the package of 0.11 needs it, and hosts cannot reach a mirror
     "agents": ("bird2", "curl", "haproxy", "keepalived", "kmod", "nftables"),
     "agents13": ("curl", "keepalived", "kmod", "nftables", "python3-plyvel"),
     "proxies": ("libnginx-mod-http-lua", "nginx"),

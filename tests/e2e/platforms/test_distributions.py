@@ -16,6 +16,7 @@ import pytest
 
 from tests.e2e.hosts import tree
 from tests.e2e.platforms.environments import PLATFORMS_DIR, clone_checkout, share_network_settings
+from tests.e2e.platforms.prerequisites import INSTALL_PYTHON_SCRIPT, copy_micromamba
 
 SYSTEMS: Final = ("debian", "debian13", "ubuntu")
 PACKAGE_BUILDERS: Final = {"debian": "debian13", "debian13": "debian", "ubuntu": "ubuntu"}
@@ -106,13 +107,14 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def developer_system(directory: Path) -> Callable[[str], ChrootSystem]:
-    """Returns a factory for systems with the README's prerequisites (python3, make, git) and this checkout in /src."""
+    """Returns a factory for systems with the README's prerequisites (Python, make, git) and this checkout in /src."""
 
     @cache
     def create_system(name: str) -> ChrootSystem:
         system = ChrootSystem(name, directory / f"developer-{name}")
         clone_checkout(system.files / "src")
-        system.run("apt-get -q -y install --no-install-recommends make git")
+        copy_micromamba(system.files)
+        system.run(f"apt-get -q -y install --no-install-recommends make git{INSTALL_PYTHON_SCRIPT}")
         return system
 
     return create_system
@@ -135,7 +137,8 @@ def test_package_installs_and_runs_node(
     host = ChrootSystem(name, directory / f"host-{name}")
     shutil.copytree(PLATFORMS_DIR, host.files / "srv")
     shutil.copy(package, host.files / "srv" / "rocinante.deb")
-    host.run("apt-get -q -y install --no-install-recommends /srv/rocinante.deb")
+    host.run("apt-get -q -y purge --autoremove python3; [ ! -e /usr/bin/python3 ]")
+    host.run("dpkg --install /srv/rocinante.deb", network=False)
     python = "/opt/rocinante/bin/python3"
     as_service = f"setpriv --reuid rocinante --regid rocinante --clear-groups {python} -I"
     host.run(f"{as_service} /srv/smoke.py /usr/bin/rocinante {python} 35001 8001", network=False)

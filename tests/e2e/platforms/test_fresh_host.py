@@ -19,6 +19,7 @@ from tests.e2e.hosts.lab import Lab
 from tests.e2e.hosts.machine import Machine
 from tests.e2e.hosts.names import USER
 from tests.e2e.platforms.environments import clone_checkout, share_network_settings
+from tests.e2e.platforms.prerequisites import INSTALL_PYTHON_SCRIPT, PYTHON, copy_micromamba
 from tests.support.tools import load_tools
 
 TEST_ARGUMENTS: Final = os.environ.get("ROCINANTE_TEST_ARGS", "-q --tb=short")
@@ -42,13 +43,14 @@ pytestmark = [pytest.mark.extended, pytest.mark.root, pytest.mark.timeout(3600)]
 
 
 class FreshHost:
-    """A test host with python3, make and git, and with this checkout in /src."""
+    """A test host with make, git and micromamba, and with this checkout in /src."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
         files = Path(f"/proc/{machine.init_pid()}/root")
         self._network_variables = share_network_settings(files)
         shutil.copytree(clone_checkout(machine.directory / "src"), files / "src", symlinks=True)
+        copy_micromamba(files)
         self.run("apt-get -q update; apt-get -q -y install --no-install-recommends make git", downloads=True)
 
     def run(self, script: str, user: str = "root", *, downloads: bool = False) -> str:
@@ -94,7 +96,9 @@ def host() -> Iterator[FreshHost]:
 def test_commands_as_ordinary_user_leave_no_service(host: FreshHost) -> None:
     services = host.list_services()
     host.run(f"chown -R {USER}: /src")
-    advice = re.search(r"please install as root: (apt-get install \S+-venv)", host.run("! make run", USER))
+    assert f"Rocinante needs Python {PYTHON}" in host.run("! make run", USER)
+    host.run(INSTALL_PYTHON_SCRIPT, downloads=True)
+    advice = re.search(r"please install as root: (apt-get install .+)", host.run("! make run", USER))
     assert advice
     host.run(f"{advice[1]} -q -y --no-install-recommends", downloads=True)
     host.check_make_run(USER)
@@ -104,6 +108,7 @@ def test_commands_as_ordinary_user_leave_no_service(host: FreshHost) -> None:
 
 def test_commands_as_superuser_leave_no_service(host: FreshHost) -> None:
     services = host.list_services()
+    host.run(INSTALL_PYTHON_SCRIPT, downloads=True)
     host.check_make_run("root")
     output = host.check_make_test("root")
     assert "is missing (package" not in output, "packaging/apt-test.txt must mark the tools of fast tests as fast"
