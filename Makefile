@@ -249,10 +249,10 @@ systemd-test: setup-dev ## Test the Debian package and the units on a systemd ho
 	@$(BOOTSTRAP) apt-test
 	@$(BOOTSTRAP) apt lintian
 	@$(MAKE) --no-print-directory lab-tree
-	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/packaging/test_deb_lifecycle.py tests/e2e/systemd/test_units.py \
-		tests/e2e/systemd/test_units_with_nftables.py tests/e2e/systemd/test_scheduled_backups.py \
+	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/packaging/test_deb_lifecycle.py tests/e2e/packaging/test_runtime.py \
+		tests/e2e/systemd/test_units.py tests/e2e/systemd/test_units_with_nftables.py tests/e2e/systemd/test_scheduled_backups.py \
 		tests/e2e/systemd/test_host_settings.py tests/e2e/systemd/test_proxy_sockets.py \
-		tests/e2e/systemd/test_install_guide.py $(ARGS)
+		tests/e2e/systemd/test_install_guide.py tests/e2e/systemd/test_package_upgrade.py $(ARGS)
 
 collection-lint: setup-dev ## Run ansible-lint
 	cd ansible && PATH="$(CURDIR)/.venv/bin:$$PATH" python -P ../tests/tools/lint_collection.py -q $(ARGS) </dev/null

@@ -3,21 +3,26 @@ systemd-test`). The test host is an in-memory overlay on the local file system."
 
 import re
 import subprocess
+from importlib.util import cache_from_source
 from pathlib import Path
 
 import pytest
 
 from rocinante.compiled import COMPILED_MODULES
 from rocinante.version import __version__
-from tests.e2e.packaging.debian_package import build_deb
+from tests.e2e.packaging.debian_package import build_deb, read_pinned_versions
 
 pytestmark = [pytest.mark.extended, pytest.mark.root, pytest.mark.timeout(600)]
 NEXT_VERSION = "99.0.0"
+PACKAGE_BYTES_MAX = 80_000_000
 
 
 @pytest.fixture(scope="module")
-def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return build_deb(tmp_path_factory.mktemp("package"))
+def prefix(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Returns /opt/rocinante of the extracted package."""
+    tree = tmp_path_factory.mktemp("extracted")
+    subprocess.run(["dpkg-deb", "--extract", package, tree], check=True)
+    return tree / "opt/rocinante"
 
 
 @pytest.fixture(scope="module")
@@ -41,19 +46,49 @@ def test_package_contains_expected_files(names: list[str]) -> None:
         "/usr/share/man/man1/rocinante-node.1.gz",
         "/usr/share/doc/rocinante/CHANGELOG.md.gz",
         "/usr/share/bash-completion/completions/rocinante",
-        "/opt/rocinante/bin/python3 -> /usr/bin/python3",
+        "/opt/rocinante/bin/python3",
+        "/opt/rocinante/ssl/certs -> /etc/ssl/certs",
         "/opt/rocinante/lib/python3/rocinante/www/index.html",
         "/opt/rocinante/lib/python3/rocinante/agents/affinity/proxy_config/scripts/relay.lua",
         "/opt/rocinante/lib/python3/rocinante/agents/affinity/proxy_config/templates/nginx/router.conf.j2",
-        *(f"/opt/rocinante/lib/python3/{module.replace('.', '/')}.abi3.so" for module in COMPILED_MODULES),
     ):
         assert path in names, path
-    for version in ("311", "312", "313"):
-        assert re.search(rf"^/opt/rocinante/lib/python3.../site-packages/.*cpython-{version}-x86_64.*\.so$", text, re.M)
-    assert "/Cython/" not in text
-    assert not re.search(r"\.pyc|__pycache__|\.venv|/tests/", text), (
-        "the package must not contain bytecode or library tests"
-    )
+    for module in COMPILED_MODULES:
+        assert re.search(rf"^/opt/rocinante/lib/python3/{module.replace('.', '/')}\..*\.so$", text, re.M), module
+    assert not re.search(r"/Cython/|\.venv|/tests?/|/lib(gcc|gomp|stdc|readline|tk|sqlite|ncurses)", text)
+
+
+def test_package_is_small(package: Path) -> None:
+    assert package.stat().st_size < PACKAGE_BYTES_MAX
+
+
+def test_package_has_bytecode_for_every_module(prefix: Path) -> None:
+    assert [path for path in prefix.rglob("*.py") if not Path(cache_from_source(path)).exists()] == []
+
+
+def test_package_has_the_license_of_every_part(prefix: Path) -> None:
+    for name in read_pinned_versions():
+        assert any((prefix / "licenses" / name).iterdir()), name
+    for info in prefix.glob("lib/python3/*.dist-info"):
+        assert any(re.match("LICEN[CS]E|COPYING", path.name) for path in info.rglob("*")), info.name
+
+
+def test_bundled_python_has_the_pinned_versions(prefix: Path) -> None:
+    script = "import platform, ssl; print(platform.python_version(), ssl.OPENSSL_VERSION.split()[1])"
+    output = subprocess.check_output([prefix / "bin/python3", "-I", "-c", script], text=True)
+    pinned = read_pinned_versions()
+    assert output.split() == [pinned["python"], pinned["openssl"]]
+
+
+def test_bundled_python_has_every_standard_name_that_the_product_uses(prefix: Path) -> None:
+    """conda-forge builds for an old kernel and glibc, so its Python lacks some constants and functions."""
+    command = [
+        prefix / "bin/python3",
+        "-I",
+        Path(__file__).with_name("missing_names.py"),
+        prefix / "lib/python3/rocinante",
+    ]
+    assert subprocess.check_output(command, text=True) == ""
 
 
 def test_lintian_reports_no_errors_or_warnings(package: Path) -> None:
@@ -111,10 +146,11 @@ rocinante version | grep -q '^rocinante {__version__} '
 rocinante version -o json | grep -q '"compiled": true'
 getent passwd rocinante | grep -q /usr/sbin/nologin
 [ "$(stat -c '%U %a' /var/lib/rocinante)" = 'rocinante 750' ]
-[ -n "$(find /opt/rocinante -path '*/rocinante/server/node/*.pyc' -print -quit)" ]
 rocinante config check /usr/share/doc/rocinante/examples/rocinante.yaml >/dev/null
 cd / && python3 -I -c 'import sys; assert not any("/opt/rocinante" in path for path in sys.path)'
 /opt/rocinante/bin/python3 -I -c 'import grpc, ngh2, numpy, plyvel; assert grpc.__file__.startswith("/opt/rocinante/")'
+/opt/rocinante/bin/python3 -I -c 'import ssl; assert ssl.create_default_context().get_ca_certs()'
+[ -z "$(dpkg --verify rocinante | grep -v '^missing .* /usr/share/')" ]
 echo installed
 
 mkdir -p /var/lib/rocinante/node1 /var/cache/rocinante /etc/systemd/system/multi-user.target.wants
@@ -129,7 +165,6 @@ dpkg --install --force-confdef --force-confold /tmp/next.deb >/dev/null
 grep -q join /etc/default/rocinante
 grep -q data /var/lib/rocinante/node1/log
 grep -q mine /etc/rocinante/rocinante.yaml
-[ -n "$(find /opt/rocinante -path '*/rocinante/server/node/*.pyc' -print -quit)" ]
 echo upgraded
 
 dpkg --remove rocinante >/dev/null
@@ -154,6 +189,26 @@ echo purged
 
 def test_package_lifecycle_on_offline_host(host: ChrootHost) -> None:
     assert host.run(LIFECYCLE_SCRIPT).split() == ["installed", "upgraded", "removed", "purged"]
+
+
+SKIPPED_RELEASE_SCRIPT = """
+mkdir -p /tmp/old/DEBIAN /tmp/old/etc
+printf '%s: %s\\n' Package rocinante Version 0.10.0 Architecture all Maintainer none Description old \\
+    >/tmp/old/DEBIAN/control
+echo /etc/old.conf | tee /tmp/old/etc/old.conf >/tmp/old/DEBIAN/conffiles
+dpkg-deb --build /tmp/old >/dev/null
+for step in '--install /tmp/old.deb' '--remove rocinante' '--purge rocinante'; do
+    dpkg $step >/dev/null
+    dpkg --install /tmp/rocinante.deb 2>&1 | grep -c 'finish the upgrade with 0.11' || true
+    dpkg-query --show --showformat '${db:Status-Status} ' rocinante
+    [ -e /opt/rocinante ] && echo new || echo unchanged
+done
+"""
+
+
+def test_upgrade_that_skips_a_release_changes_nothing(host: ChrootHost) -> None:
+    expected = ["1", "installed unchanged", "1", "config-files unchanged", "0", "installed new"]
+    assert host.run(SKIPPED_RELEASE_SCRIPT).splitlines() == expected
 
 
 OPEN_CLUSTER_SCRIPT = """

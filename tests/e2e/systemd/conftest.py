@@ -1,13 +1,11 @@
 """Fixtures that provide a systemd host with the package installed."""
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.e2e.hosts.lab import Lab
-from tests.e2e.packaging.debian_package import build_deb
 from tests.e2e.systemd.systemd_host import SystemdHost
 
 
@@ -15,13 +13,6 @@ from tests.e2e.systemd.systemd_host import SystemdHost
 def lab() -> Iterator[Lab]:
     with Lab("systemd", {"dc1": ["dc1a"]}) as running_lab:
         yield running_lab
-
-
-@pytest.fixture(scope="session")
-def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Builds the package, unless ROCINANTE_PACKAGE points to an existing one."""
-    prebuilt = os.environ.get("ROCINANTE_PACKAGE")
-    return Path(prebuilt) if prebuilt else build_deb(tmp_path_factory.mktemp("package"))
 
 
 @pytest.fixture(scope="module")

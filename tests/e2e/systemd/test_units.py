@@ -2,10 +2,6 @@
 
 import json
 import re
-import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -15,8 +11,8 @@ from tests.e2e.ansible.commands import BIN, run_ansible
 from tests.e2e.hosts.lab import Lab
 from tests.e2e.hosts.load import format_report
 from tests.e2e.hosts.names import LabError
-from tests.e2e.systemd.systemd_host import CONFIG_TEMPLATE, UNIT, WAIT_TIMEOUT_S, SystemdHost
-from tests.support.tools import ROOT
+from tests.e2e.systemd.systemd_host import CONFIG_TEMPLATE, UNIT, SystemdHost
+from tests.e2e.systemd.three_nodes import NODE_NAMES, background_load, configure_nodes
 
 pytestmark = [pytest.mark.extended, pytest.mark.root, pytest.mark.timeout(600)]
 DATA_DIR = "/var/lib/rocinante/node1"
@@ -237,26 +233,13 @@ def test_sniffer_survives_sighup_and_reload(host: SystemdHost) -> None:
     assert host.unit_property("ActiveState", unit) == "inactive"
 
 
-THREE_NODE_CONFIG = """
-artifact:
-  cluster:
-    name: three
-    auth: {tokenFile: /etc/rocinante/anonymous}
-    controllers:
-      - {name: a, address: 10.81.1.11, port: 25011, rest: 8011}
-      - {name: b, address: 10.81.1.11, port: 25012, rest: 8012}
-      - {name: c, address: 10.81.1.11, port: 25013, rest: 8013}
-"""
-NODE_NAMES = ("a", "b", "c")
-
-
 def test_stopping_leader_transfers_leadership_before_exit(
     host: SystemdHost, lab: Lab, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """With eight concurrent writers, no write may be lost. The longest gap and any timeouts are printed but not
     asserted, because the host may be busy."""
     host.sh(f"systemctl stop {UNIT} || true")
-    host.machine.run("tee", "/etc/rocinante/rocinante.yaml", stdin=THREE_NODE_CONFIG)
+    configure_nodes(host, "auth: {tokenFile: /etc/rocinante/anonymous}")
     host.sh("echo anonymous | install -g rocinante -m 0640 /dev/stdin /etc/rocinante/anonymous")
     host.sh(f"systemctl start {' '.join(f'rocinante@{name}' for name in NODE_NAMES)}")
     host.wait(lambda: find_leader(host) != "", "a leader is elected")
@@ -312,26 +295,6 @@ def find_leader(host: SystemdHost) -> str:
 
 def max_commit_index(host: SystemdHost) -> int:
     return max(int(read_status(host, name).get("commit", 0)) for name in NODE_NAMES)
-
-
-@contextmanager
-def background_load(lab: Lab, directory: Path) -> Iterator[Path]:
-    """Runs eight writers in the operator's network during the block. Yields the path of the report that is written on
-    exit."""
-    report, stop = directory / "report.json", directory / "stop"
-    nodes = [",".join(f"10.81.1.11:{first + number}" for number in range(3)) for first in (25011, 8011)]
-    command = [
-        *lab.prefix, sys.executable, "-m", "tests.e2e.hosts.load", nodes[0], "--rest", nodes[1],
-        "--report", str(report), "--stop-file", str(stop),
-    ]  # fmt: skip
-    process = subprocess.Popen(command, cwd=ROOT)
-    try:
-        yield report
-        stop.touch()
-        process.wait(WAIT_TIMEOUT_S)
-    finally:
-        process.kill()
-        process.wait()
 
 
 MOUNT_UNIT = "var-lib-rocinante-node1.mount"
