@@ -148,7 +148,7 @@ def _check_everywhere(directives: Sequence[Directive]) -> _Problems:
         is_in_http = item.parent is not None and item.parent.name == "http"
         has_included_sites |= is_in_http and item.name == "include" and "*" in "".join(item.args)
         if item.name == "try_files" and any(arg.startswith("@rocinante_") or arg == "@limit" for arg in item.args):
-            yield item, "this can expose files, and lets clients forge headers: use `proxy_pass` (docs/upgrades.md)"
+            yield item, "this can expose files, and lets clients forge headers: use `proxy_pass` (docs/nginx.md)"
         elif is_in_http and item.name.startswith("map_hash_") and has_included_sites:
             yield item, "nginx rejects it after the generated file: move it to the top of the http block"
         elif is_in_http and re.match("(access|rewrite|header_filter|body_filter)_by_lua", item.name):
