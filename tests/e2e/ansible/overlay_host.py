@@ -27,6 +27,7 @@ case "$*" in
 *ExecMainStartTimestamp*) echo @99999999999 ;;
 show*) echo LoadState=loaded; echo "ActiveState=$(cat state)" ;;
 is-enabled*) echo enabled ;;
+*is-active*rocinante-*) exit 3 ;;
 stop*) echo "$*" >>log; echo inactive >state; [ ! -e on-stop ] || sh on-stop ;;
 start* | restart*)
     echo "$*" >>log

@@ -115,12 +115,13 @@ def test_failed_restore_rolls_back_and_rerun_succeeds(hosts: LocalHosts) -> None
     assert_serves(hosts, b"saved")
 
 
-def test_restore_reports_node_that_fails_to_start(hosts: LocalHosts) -> None:
+def test_restore_rolls_back_and_reports_node_that_fails_to_start(hosts: LocalHosts) -> None:
+    """A restored cluster needs all its nodes for the first start, but the previous one needs only a majority."""
     hosts.inject_fault("systemctl .*start rocinante@b", once=False)
     status, failure = run_restore(hosts, gate_patience_s=15)
     assert status != 0
-    assert "dc1 serves the restored data. b is down. Run on b: systemctl start rocinante@b" in failure
-    assert_serves(hosts, b"saved", "a", "c")
+    assert "dc1 serves its previous data again. b is down. Run on b: systemctl start rocinante@b" in failure
+    assert_serves(hosts, b"current", "a", "c")
 
 
 def test_restore_reports_datacenter_outage(hosts: LocalHosts) -> None:

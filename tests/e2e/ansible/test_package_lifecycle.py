@@ -25,6 +25,7 @@ CACHE_DIR: Final = "/var/cache/rocinante"
 SERVER_URL: Final = "http://127.0.0.1:8000"
 """The URL of the package server, inside the host's network namespace."""
 PROXY_GROUP: Final = {"rocinante_sticky_sessions": {"hosts": {"agent": {}}}}
+AGENT_TOKEN: Final = "new-0123456789abcdef"
 INSTALL_PLAYS: Final[list[dict[str, object]]] = [{"hosts": "a", "roles": ["install"]}]
 
 
@@ -137,7 +138,7 @@ def test_agent_role_installs_package_only_if_missing(host: OverlayHost) -> None:
             "roles": ["agent"],
             "tasks": [{"import_role": {"name": "agent", "tasks_from": "verify"}}],
         }
-        status, output = host.run_playbook([play], rocinante_package=package)
+        status, output = host.run_playbook([play], rocinante_package=package, rocinante_agent_token=AGENT_TOKEN)
         assert (status != 0, host.package_status()) == (version == NEW_VERSION, f"installed {OLD_VERSION}"), output
         assert ("playbooks/upgrade.yml replaces it" in output) == (version == NEW_VERSION)
 
@@ -154,6 +155,12 @@ def test_site_playbook_leaves_an_agent_host_with_another_version_unchanged(node:
     """Runs the plays of the agents and the final checks, which must also report the node's tokens."""
     node.write_file("/run/test/hosts.yml", json.dumps(INVENTORY | PROXY_GROUP))
     node.write_file("/etc/rocinante/tokens", "anonymous\n")
+    config = {"artifact": {"cluster": {"name": "shop", "auth": {"tokenFile": "/etc/rocinante/tokens"}}}}
+    node.write_file("/etc/rocinante/rocinante.yaml", json.dumps(config))
+    node.sh("groupadd --force rocinante")
+    tasks = [{"import_role": {"name": "configure", "tasks_from": "secrets"}}]
+    status, output = node.run_playbook([{"hosts": "a", "tasks": tasks}], rocinante_tokens=["anonymous"])
+    assert status == 0, output
     plays = load_yaml("playbooks", "site.yml")
     plays = plays[[play["name"] for play in plays].index("Prepare the hosts of the agents") :]
     for play in plays:
@@ -162,8 +169,8 @@ def test_site_playbook_leaves_an_agent_host_with_another_version_unchanged(node:
         [{"hosts": "a", "roles": ["facts"]}, *plays],
         "--limit=a,agent",
         rocinante_package=str(build_package(node.directory, NEW_VERSION)),
-        rocinante_tokens=["new-0123456789abcdef"],
-        rocinante_agent_token="new-0123456789abcdef",
+        rocinante_tokens=[AGENT_TOKEN],
+        rocinante_agent_token=AGENT_TOKEN,
     )
     assert status != 0
     assert f"The agents of agent were not changed: the host has {OLD_VERSION}" in output, output
