@@ -24,8 +24,7 @@ class MemberRefresher:
         self._has_thread = False
 
     def add_user(self, user: object) -> None:
-        # Python 3.12 starts no thread in an exit handler, and a process that is exiting needs none.
-        with self._lock, suppress(RuntimeError):
+        with self._lock:
             self._users.add(user)
             if not self._has_thread:
                 threading.Thread(target=self._run, name="client-members", daemon=True).start()

@@ -106,7 +106,7 @@ class StatefulSetClient:
             # Reread both for every request: the token is rotated, and the CA may be too.
             token = (self._account_dir / "token").read_text().strip()
             context = ssl.create_default_context(cafile=str(self._account_dir / "ca.crt"))
-            # Python 3.13 rejects the CA certificates of some clusters because they lack extensions.
+            # Strict verification rejects the CA certificates of some clusters because they lack extensions.
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT
             headers = {"Authorization": f"Bearer {token}", "Accept": "application/json"}
             if body is not None:

@@ -45,8 +45,7 @@ def format_stick_key(key_type: KeyType, key: bytes) -> str:
     if key_type is KeyType.IPV4:
         return str(IPv4Address(key))
     if key_type is KeyType.IPV6:
-        # Python formats IPv4-mapped addresses this way only from version 3.13.
-        return f"::ffff:{IPv4Address(key[12:])}" if key.startswith(_IPV4_MAPPED_PREFIX) else str(IPv6Address(key))
+        return str(IPv6Address(key))
     return key.hex() if key_type is KeyType.BINARY else key.decode(errors="backslashreplace")
 
 

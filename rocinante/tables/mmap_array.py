@@ -40,14 +40,10 @@ _IS_LINUX: Final = sys.platform == "linux"
 """Whether this is Linux. The constants below have other meanings on other systems, where the client's mirror also uses
 this module."""
 
-_NORESERVE: Final[int] = getattr(mmap, "MAP_NORESERVE", 0x4000) if _IS_LINUX else 0
-"""MAP_NORESERVE, which `mmap` lacks in Python 3.11. The fallback is the Linux value on x86-64 and aarch64."""
+_NORESERVE: Final = mmap.MAP_NORESERVE if _IS_LINUX else 0
 
-_HUGEPAGE: Final[int] = getattr(mmap, "MADV_HUGEPAGE", 14)
-"""MADV_HUGEPAGE, with the Linux value as a fallback if `mmap` lacks the constant."""
-
-_POPULATE_WRITE: Final[int] = getattr(mmap, "MADV_POPULATE_WRITE", 23)
-"""MADV_POPULATE_WRITE, with the Linux value as a fallback because `mmap` lacks the constant."""
+_POPULATE_WRITE: Final = 23
+"""MADV_POPULATE_WRITE, which `mmap` lacks if Python was built with the headers of an older kernel."""
 
 
 def reserve_array(items: int, dtype: DTypeLike) -> NDArray[Any]:
@@ -100,7 +96,7 @@ def advise_huge_pages(array: NDArray[Any], first: int) -> None:
     mapping = _get_mapping(array)
     if first < len(mapping) and _IS_LINUX:
         with suppress(OSError):
-            mapping.madvise(_HUGEPAGE, first, len(mapping) - first)
+            mapping.madvise(mmap.MADV_HUGEPAGE, first, len(mapping) - first)
 
 
 def _get_mapping(array: NDArray[Any]) -> mmap.mmap:

@@ -101,8 +101,7 @@ def _derive_closed_layout(message: bytes) -> _ClosedLayout | None:
     groups = {fields[name]: b"(.{%d})" % len(fields[name]) for name in _COUNTED_FIELDS}
     return _ClosedLayout(
         state.start,
-        # A possessive quantifier would return a wrong end before Python 3.11.5.
-        re.compile(b"(?s)(?:%b)+" % _join_patterns(parts, len(message))),
+        re.compile(b"(?s)(?:%b)++" % _join_patterns(parts, len(message))),
         re.compile(b"(?s)" + _join_patterns(groups, len(message))),
     )
 

@@ -2,7 +2,7 @@
 threads: it reads the available data and waits for a pipe with `select`.
 
 The input may be compressed, as written by `tcpdump -w - | gzip` or Wireshark, and is decompressed incrementally. Python
-supports gzip, bzip2 and xz, and zstd since version 3.14."""
+supports gzip, bzip2, xz and zstd."""
 
 import bz2
 import lzma
@@ -12,7 +12,7 @@ import stat
 import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from importlib import import_module
+from compression import zstd
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -140,7 +140,7 @@ class DecompressionError(Exception):
     it."""
 
 
-_DECOMPRESSOR_ERRORS: Final[set[type[Exception]]] = {OSError, EOFError, lzma.LZMAError, zlib.error}
+_DECOMPRESSOR_ERRORS: Final = (OSError, EOFError, lzma.LZMAError, zlib.error, zstd.ZstdError)
 
 
 class _Decompressor(Protocol):
@@ -177,18 +177,6 @@ class _GzipDecompressor:
         return self._inner.decompress(self._inner.unconsumed_tail + data, max_length)
 
 
-def _create_zstd_decompressor() -> _Decompressor:
-    try:
-        module = import_module("compression.zstd")
-    except ImportError:
-        raise DecompressionError(
-            "zstd compression is not supported by this Python version; use: zstd -dc FILE | … --pcap -"
-        ) from None
-    _DECOMPRESSOR_ERRORS.add(module.ZstdError)
-    decompressor: _Decompressor = module.ZstdDecompressor()
-    return decompressor
-
-
 def _reject_lz4() -> _Decompressor:
     raise DecompressionError("lz4 compression is not supported; use: lz4 -dc FILE | … --pcap -")
 
@@ -197,7 +185,7 @@ _DECOMPRESSORS_BY_MAGIC: Final[dict[bytes, Callable[[], _Decompressor]]] = {
     b"\x1f\x8b": _GzipDecompressor,
     b"BZh": bz2.BZ2Decompressor,
     b"\xfd7zXZ\0": lzma.LZMADecompressor,
-    b"\x28\xb5\x2f\xfd": _create_zstd_decompressor,
+    b"\x28\xb5\x2f\xfd": zstd.ZstdDecompressor,
     b"\x04\x22\x4d\x18": _reject_lz4,
 }
 
@@ -259,5 +247,5 @@ class StreamDecompressor:
         assert self._stream is not None
         try:
             return self._stream.decompress(data, constants.READ_CHUNK_BYTES)
-        except tuple(_DECOMPRESSOR_ERRORS) as error:
+        except _DECOMPRESSOR_ERRORS as error:
             raise DecompressionError(f"the compressed data is corrupt: {error}") from error

@@ -11,6 +11,7 @@ import struct
 import subprocess
 import time
 from collections.abc import Callable
+from compression import zstd
 from pathlib import Path
 
 import pytest
@@ -324,7 +325,7 @@ def compress_in_two_streams(compress: Callable[[bytes], bytes], data: bytes) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("compress", [gzip.compress, bz2.compress, lzma.compress])
+@pytest.mark.parametrize("compress", [gzip.compress, bz2.compress, lzma.compress, zstd.compress])
 @pytest.mark.parametrize("input_mode", ["name", "standard input"])
 def test_compressed_capture_is_read(
     compress: Callable[[bytes], bytes], input_mode: str, tmp_path: Path, flow_server: FlowServer
@@ -343,6 +344,7 @@ def test_compressed_capture_is_read(
     [
         pytest.param(lambda data: data[:-6], "the compressed data is truncated, after 7 packets", id="truncated"),
         pytest.param(lambda data: data[:-8] + bytes(8), "the compressed data is corrupt: ", id="checksum"),
+        pytest.param(lambda _: zstd.compress(b"")[:4] + b"\xff" * 99, "the compressed data is corrupt: ", id="zstd"),
         pytest.param(lambda _: b"\x04\x22\x4d\x18" + bytes(9), "lz4 compression is not supported", id="lz4"),
         pytest.param(lambda _: gzip.compress(b"hello, no capture"), "magic number 68656c6c: not a pcap", id="text"),
     ],
