@@ -13,9 +13,9 @@ from rocinante.limits import HOST_CHARACTERS_MAX, NAME_BYTES_MAX
 
 NAME_FORMAT: Final = f"letters, digits, '.', '_' and '-' (at most {NAME_BYTES_MAX} characters)"
 """A description of the names that `is_valid_name` accepts, for error messages."""
-_NAME_FORMAT: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?")
+_NAME_FORMAT: Final = r"[A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?"
 _DNS_LABEL_PATTERN: Final = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?")
-_NUMERIC_LABEL_PATTERN: Final = re.compile(r"[0-9]+|0x[0-9a-f]*")
+_NUMERIC_LABEL_PATTERN: Final = r"[0-9]+|0x[0-9a-f]*"
 JSON_SAFE_INT_MAX: Final = 2**53
 """The largest integer that JavaScript and jq read from JSON without rounding."""
 ServerId = int
@@ -25,7 +25,7 @@ ServerId = int
 def is_valid_name(text: str) -> bool:
     """Returns whether a string is a valid cluster, datacenter or node name, which is safe in paths and metric
     labels."""
-    return len(text) <= NAME_BYTES_MAX and _NAME_FORMAT.fullmatch(text) is not None
+    return len(text) <= NAME_BYTES_MAX and re.fullmatch(_NAME_FORMAT, text) is not None
 
 
 def is_ip(address: str) -> bool:
@@ -67,7 +67,7 @@ def _host_name_error(name: str) -> str:
     if len(name) > HOST_CHARACTERS_MAX:
         return f"is not a valid host name: it is longer than {HOST_CHARACTERS_MAX} characters"
     labels = name.split(".")
-    if _NUMERIC_LABEL_PATTERN.fullmatch(labels[-1]):  # the resolver would read 10.1 as 10.0.0.1
+    if re.fullmatch(_NUMERIC_LABEL_PATTERN, labels[-1]):  # the resolver would read 10.1 as 10.0.0.1
         return "is not a valid IP address, and a host name must not end with a numeric label"
     if not all(map(_DNS_LABEL_PATTERN.fullmatch, labels)):
         return "is not an IP address or a host name (labels of 1 to 63 letters, digits, '-' and '_')"

@@ -49,6 +49,8 @@ FLOW_TTL_MS_MAX: Final = 100 * 366 * 86_400_000
 FLOW_APPLICATION_DATA_BYTES_MAX: Final = 1 * KIB
 FORGET_AFTER_S_MAX: Final = 7 * 86_400
 """The longest time for which a silent balancer blocks drains, and the default."""
+REPORT_INTERVAL_MS: Final = 9_000
+"""Balancers repeat their report, and any votes, at this interval."""
 DRAIN_DEADLINE_S_MAX: Final = 30 * 86_400
 """The longest time after which a drain can become `disabled`."""
 FLOW_BACKEND_NAME_BYTES_MAX: Final = 255

@@ -13,12 +13,14 @@ lazily."""
 
 import random
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pytest
 
-if TYPE_CHECKING:
-    from rocinante.client import Client
+lazy from rocinante.client import Client
+lazy from rocinante.config import StorageEngine
+lazy from rocinante.errors import RocinanteError
+lazy from rocinante.tools.dev import layout
 
 _START_TIMEOUT_S: Final = 60.0
 _STOP_TIMEOUT_S: Final = 10.0
@@ -30,11 +32,6 @@ _PORTS: Final = range(20_000, 32_000)
 @pytest.fixture(scope="session")
 def rocinante_endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Starts a test node and yields its gRPC address as HOST:PORT. Its data persists between tests."""
-    from rocinante.client import Client
-    from rocinante.config import StorageEngine
-    from rocinante.errors import RocinanteError
-    from rocinante.tools.dev import layout
-
     for _ in range(_START_ATTEMPTS):  # a concurrent pytest run may pick the same port
         directory = tmp_path_factory.mktemp("rocinante")
         (node_layout,), _ = layout.plan_layout(directory, 1, 1, StorageEngine.MEMORY, random.choice(_PORTS))
@@ -59,8 +56,6 @@ def rocinante_endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str
 @pytest.fixture
 def rocinante_client(rocinante_endpoint: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
     """Yields a client connected to an empty test cluster."""
-    from rocinante.client import Client
-
     monkeypatch.setenv("ROCINANTE_CLUSTER", rocinante_endpoint)
     with Client() as client:
         client.kv.delete("", prefix=True, everything=True)

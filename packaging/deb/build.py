@@ -113,7 +113,7 @@ class PackageBuilder:
         command = self._add_file("usr/bin/rocinante", mode=0o755)
         # -I (isolated mode) keeps the working directory, environment variables and user packages from affecting what
         # runs.
-        command.write_text(f"#!/{INTERPRETER} -I\nfrom rocinante.cli.main import main\n\nmain()\n")
+        command.write_text(f"#!/{INTERPRETER} -I\nfrom rocinante.__main__ import main\n\nmain()\n")
 
     def _add_file(self, relative_path: str, source: Path | None = None, mode: int = 0o644) -> Path:
         path = self.tree / relative_path

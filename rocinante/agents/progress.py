@@ -3,12 +3,12 @@ seconds."""
 
 import time
 from math import isfinite
-from typing import TYPE_CHECKING, Final, TextIO
+from typing import Final, TextIO
+
+lazy from rich.console import Console
+lazy from rich.live import Live
 
 from rocinante.agents.metrics import AgentMetrics
-
-if TYPE_CHECKING:
-    from rich.live import Live
 
 _CURSOR_CONTROLS: Final = str.maketrans("", "", "\a\b\v\f\r")
 
@@ -82,9 +82,6 @@ class ProgressPrinter:
 
 
 def _create_live_line(terminal: TextIO) -> Live:
-    from rich.console import Console  # slow to import, and a service has no terminal
-    from rich.live import Live
-
     console = Console(file=terminal, highlight=False, markup=False, emoji=False)
     # rich imports its renderers and character widths on first use, when an upgrade may have replaced their files.
     with console.capture():

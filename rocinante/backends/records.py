@@ -22,7 +22,6 @@ from google.protobuf.message import DecodeError
 
 from rocinante.backends.readiness import NOT_REPORTED, Readiness, decode_readiness, encode_readiness
 from rocinante.backends.votes import (
-    REPORT_INTERVAL_MS,
     REPORT_SILENT_MS,
     SKIPPED_REPETITIONS_MAX,
     BackendEntry,
@@ -33,7 +32,7 @@ from rocinante.flows.key import PROTOCOL_TCP, unmap_address
 from rocinante.flows.session import StatusKind, status_flow
 from rocinante.flows.timeouts import NO_DEADLINE
 from rocinante.formats.backends import BackendState
-from rocinante.limits import FLOW_APPLICATION_DATA_BYTES_MAX, FORGET_AFTER_S_MAX
+from rocinante.limits import FLOW_APPLICATION_DATA_BYTES_MAX, FORGET_AFTER_S_MAX, REPORT_INTERVAL_MS
 from rocinante.pb.v1 import backend_pb2 as pb
 
 AFFINITY_AGENT: Final = "affinity agent"

@@ -19,8 +19,6 @@ RESPONSE_WAIT_MS: Final = 2_000
 """Time that observers get to respond to a reported failure, in addition to the timeout of their check."""
 RECONNECT_WAIT_MS: Final = 3_000
 """Additional time that they get after an outage of the cluster."""
-REPORT_INTERVAL_MS: Final = 9_000
-"""Balancers repeat their report, and any votes, at this interval."""
 REPORT_SILENT_MS: Final = 30_000
 """Age at which a report no longer counts, plus any repetitions that it skips."""
 SKIPPED_REPETITIONS_MAX: Final = 7

@@ -5,7 +5,7 @@ certificates for clusters that have no CA of their own."""
 
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -15,10 +15,12 @@ from rocinante.cli.help import CliGroup, argument, option
 from rocinante.cli.output import OutputTable, escape_unprintable, print_error, print_json, print_lines
 from rocinante.errors import InvalidArgument
 from rocinante.identity import NAME_FORMAT, is_valid_name, normalize_address
-
-if TYPE_CHECKING:
-    from rocinante.server.auth.policy import AccessFileEntry
-
+lazy from rocinante.config import NO_FILE, load_config
+lazy from rocinante.net.ca import CertificateExists, create_ca, issue_certificate
+lazy from rocinante.net.tokens import attach_authorities, generate_token, read_client_token
+lazy from rocinante.server.auth.access_file import read_caller_entries
+lazy from rocinante.server.auth.permissions import parse_permission
+lazy from rocinante.server.auth.policy import AccessFileEntry, hash_token
 
 app = typer.Typer(cls=CliGroup, help="Generate access tokens and validate the access file.", no_args_is_help=True)
 
@@ -55,9 +57,6 @@ def create_token(
 
     On a node's host, or with `rocinante --config FILE`, the token also carries the CA of the cluster's secret, so
     that its owner needs nothing else. `--of` with `--save` adds the current CA to an existing token."""
-    from rocinante.net.tokens import attach_authorities, generate_token
-    from rocinante.server.auth.policy import hash_token
-
     permissions = _normalize_permissions(may or [])
     if not is_valid_name(name):
         raise InvalidArgument("NAME", f"expected {NAME_FORMAT}")
@@ -78,8 +77,6 @@ def create_token(
 @subcommand(app, "check", "rocinante access check /etc/rocinante/access.yaml", cls=OfflineCliCommand)
 def check_access_file(ctx: typer.Context, file: Annotated[Path, argument("FILE", "The access file.")]) -> None:
     """Validate an access file. Print one line per error, or a table of all callers and their permissions."""
-    from rocinante.server.auth.access_file import read_caller_entries
-
     callers = read_caller_entries(file)
     document = [
         {"name": caller.name, "may": list(map(str, caller.permissions)), "until": caller.expires} for caller in callers
@@ -97,8 +94,6 @@ def _format_credentials(caller: AccessFileEntry) -> str:
 
 def _normalize_permissions(texts: list[str]) -> list[str]:
     """Returns the permissions in the canonical form used in the access file. Raises InvalidArgument."""
-    from rocinante.server.auth.permissions import parse_permission
-
     try:
         return [str(parse_permission(text)) for text in texts]
     except ValueError as error:
@@ -107,8 +102,6 @@ def _normalize_permissions(texts: list[str]) -> list[str]:
 
 def _read_first_token(file: Path) -> str:
     """Returns the first token in a file. Raises InvalidArgument or ConfigError."""
-    from rocinante.net.tokens import read_client_token
-
     first_token = read_client_token(file)
     if not first_token:
         raise InvalidArgument("--of", f"{file} contains no token")
@@ -117,8 +110,6 @@ def _read_first_token(file: Path) -> str:
 
 def _read_secret_authorities(config_file: Path | None) -> tuple[bytes, ...]:
     """Returns the CAs of a cluster that has a secret. Raises ConfigError."""
-    from rocinante.config import NO_FILE
-
     config = credentials.load_node_config(config_file)
     if config is not None and config.auth.secret_file != NO_FILE:
         return credentials.read_cluster_authorities(config)
@@ -165,8 +156,6 @@ def create_authority(
 
     Distribute the CA certificate to all nodes and clients so that they trust the certificates it signs. Do not store
     the CA key on the nodes."""
-    from rocinante.net.ca import create_ca
-
     _print_created_files(ctx, [create_ca(directory, name, days)])
 
 
@@ -193,9 +182,6 @@ def issue_node_certificates(
     ] = None,
 ) -> None:
     """Issue a certificate for each node that does not have one, valid for the node's name and address."""
-    from rocinante.config import load_config
-    from rocinante.net.ca import CertificateExists, issue_certificate
-
     try:
         extra_addresses = [_normalize_wildcard_address(address) for address in also or ()]
     except ValueError as error:
@@ -228,8 +214,6 @@ def issue_client_certificate(
     renew: RenewOption = False,
 ) -> None:
     """Issue a client certificate."""
-    from rocinante.net.ca import issue_certificate
-
     if not name or "/" in name or name in (".", "..", "authority"):
         raise InvalidArgument("name", f"{escape_unprintable(name)} cannot be used as a certificate file name")
     _print_created_files(ctx, [issue_certificate(directory, name, days=days, renew=renew)])

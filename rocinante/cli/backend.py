@@ -2,19 +2,19 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 import typer
 
+from rocinante.cli.backend_summary import describe_deadline
 from rocinante.cli.backend_wait import DrainResult, Obstacle, Wait, describe_outcome, format_time
 from rocinante.cli.common import ClusterCliGroup, get_settings, print_result, subcommand
 from rocinante.cli.help import argument, option
-from rocinante.cli.output import OutputTable, print_error, print_lines
+from rocinante.cli.output import OutputTable, print_error
 from rocinante.cli.param_types import duration_parser, parse_nonempty
 from rocinante.errors import FailedPrecondition, Reason, RocinanteError
 from rocinante.formats.backends import (
     BackendChanges,
-    BackendHealth,
     BackendState,
     BackendStatus,
     ServiceStatus,
@@ -23,9 +23,7 @@ from rocinante.formats.backends import (
 )
 from rocinante.formats.dataclass_convert import dataclass_to_dict
 from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S, DRAIN_DEADLINE_S_MAX
-
-if TYPE_CHECKING:
-    from rocinante.client import Client, Status
+lazy from rocinante.client import Client
 
 app = typer.Typer(cls=ClusterCliGroup, help="List, drain, disable and enable backends.", no_args_is_help=True)
 
@@ -36,7 +34,6 @@ _CSV_COLUMNS: Final = (*_COLUMNS[:5], "DATACENTERS", "REASON", "CONNECTIONS", "O
 """The order is stable, because a program may read the columns by position."""
 _RESULT_FIELDS: Final = ("state", "deadline_ms", "health", "safe_to_stop", "cut_sessions", "cut_connections")
 """What the JSON output of `drain --wait` takes from the last status of each backend."""
-_STATUS_LINES_MAX: Final = 10
 
 
 BackendsArgument = Annotated[
@@ -291,15 +288,10 @@ def _format_lines(items: Iterable[tuple[str, BackendState, str, str]]) -> list[s
 
 def _print_change(ctx: typer.Context, request: _Request, result: BackendChanges, suffix: str = "") -> None:
     lines = _format_lines(
-        (change.address, change.state, change.service, suffix or _describe_deadline(change.state, change.deadline_ms))
+        (change.address, change.state, change.service, suffix or describe_deadline(change.state, change.deadline_ms))
         for change in result.backends
     )
     print_result(ctx, _build_document(request, result, (change.state for change in result.backends)), lines)
-
-
-def _describe_deadline(state: BackendState, deadline_ms: int) -> str:
-    verb = "is" if state is BackendState.DRAINING else "was"
-    return f"; its deadline {verb} {format_time(deadline_ms)}" if deadline_ms else ""
 
 
 def _print_drained(ctx: typer.Context, request: _Request, result: BackendChanges, outcome: DrainResult) -> None:
@@ -332,66 +324,3 @@ def _print_drained(ctx: typer.Context, request: _Request, result: BackendChanges
 def _add_counts(counts: Sequence[int | None]) -> int | None:
     """Returns None if there is no count, or one is unknown."""
     return sum(filter(None, counts)) if counts and None not in counts else None
-
-
-# --- `rocinante status`
-
-
-def fetch_services(client: Client, status: Status) -> Sequence[ServiceStatus]:
-    """Returns no services if the nodes are too old to tell, or the caller may not read flows."""
-    if status.backends_denied:  # the nodes would count the request as denied, on every run of a monitoring check
-        return []
-    with suppress(RocinanteError):
-        return client.backends.list(sessions=False, stale=True, timeout_s=CLIENT_ATTEMPT_TIMEOUT_S / 2)
-    return []
-
-
-def _list_notable(services: Sequence[ServiceStatus]) -> Iterator[tuple[str, BackendStatus]]:
-    """Yields the backends that are down, drained or disabled, each with its service."""
-    for service in services:
-        for backend in service.backends:
-            if backend.health is BackendHealth.DOWN or backend.state is not BackendState.ENABLED:
-                yield service.name, backend
-
-
-def notable_backends_to_json(services: Sequence[ServiceStatus]) -> dict[str, list[dict[str, str]]]:
-    down = []
-    out_of_service = []
-    for service, backend in _list_notable(services):
-        item = {"service": service, "address": backend.address}
-        if backend.state is BackendState.ENABLED:
-            down.append(item)
-        else:
-            out_of_service.append(item | {"state": str(backend.state)})
-    absent = [{"service": item.name, "balancer": cause} for item in services for cause in item.absent]
-    return {"backends_down": down, "backends_out_of_service": out_of_service, "balancers_absent": absent}
-
-
-def print_notable_backends(services: Sequence[ServiceStatus], *, only_dead: bool = False) -> None:
-    dead: list[str] = []
-    out_of_service: list[str] = []
-    for service, backend in _list_notable(services):
-        subject = f"Backend {backend.address} of {service} is"
-        if backend.state is BackendState.ENABLED:
-            dead.append(f"{subject} down: {describe_failures(backend)}")
-        elif backend.deadline_warning or not only_dead:
-            details = (backend.owner and f" (owner {backend.owner})") + (backend.reason and f": {backend.reason}")
-            details += _describe_deadline(backend.state, backend.deadline_ms)
-            details += backend.deadline_warning and f"; {backend.deadline_warning}"
-            details += "" if backend.datacenters else "; no balancer lists it any more"
-            out_of_service.append(f"{subject} {backend.state}{details}")
-    absent = [
-        f"Drains of {item.name} will wait for the {item.absent[0]}{', and more' * (len(item.absent) > 1)}: "
-        "start the agent or repair its datacenter's link. For a retired host, run `rocinante backend forget HOST`"
-        for item in services
-        if item.absent
-    ]
-    for lines, condition in (
-        (dead, "backends are down"),
-        (out_of_service, "backends are drained or disabled"),
-        (absent, "services have absent balancers"),
-    ):
-        for line in lines[:_STATUS_LINES_MAX]:
-            print_lines(line)
-        if len(lines) > _STATUS_LINES_MAX:
-            print_lines(f"{len(lines) - _STATUS_LINES_MAX} more {condition}: run `rocinante backend list`")

@@ -4,7 +4,7 @@ import math
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from rocinante.cli.common import ConditionNotMet
 from rocinante.cli.output import has_json_errors, print_error
@@ -18,9 +18,7 @@ from rocinante.formats.backends import (
     describe_failures,
     describe_usage,
 )
-
-if TYPE_CHECKING:
-    from rocinante.client import Client
+lazy from rocinante.client import Client
 
 POLL_INTERVAL_S: Final = 1.0
 _REPEAT_INTERVAL_S: Final = 60.0

@@ -12,10 +12,13 @@ from rocinante.cli.constants import BACKUP_LEADER_POLL_S
 from rocinante.cli.diagnostics import find_responding_node
 from rocinante.errors import Unavailable
 from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S
+lazy from rocinante.cli.common import CliSettings
+lazy from rocinante.client import Client
+lazy from rocinante.client.methods import ClientMethod
+lazy from rocinante.pb.etcd.rpc_pb2 import MemberListRequest, MemberListResponse
 
 if TYPE_CHECKING:
-    from rocinante.cli.common import CliSettings
-    from rocinante.client import Client, Status
+    from rocinante.client import Status
 
 
 class BackupSource(NamedTuple):
@@ -70,8 +73,5 @@ def _fetch_member_statuses(client: Client, endpoints: Sequence[str], first: Stat
 
 def _read_linearizably(client: Client, endpoint: str) -> None:
     """Waits until the node has applied all acknowledged writes. This read needs no permission. Raises Unavailable."""
-    from rocinante.client.methods import ClientMethod
-    from rocinante.pb.etcd.rpc_pb2 import MemberListRequest, MemberListResponse
-
     method = ClientMethod("/etcdserverpb.Cluster/MemberList", MemberListRequest, MemberListResponse)
     client._connection.query_node(method, MemberListRequest(linearizable=True), endpoint, CLIENT_ATTEMPT_TIMEOUT_S)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import cache, partial
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 from typer.core import TyperCommand
@@ -37,10 +37,10 @@ from rocinante.cli.output import (
 )
 from rocinante.cli.param_types import COUNT_MAX, duration_parser, integer_parser
 from rocinante.limits import CLIENT_TIMEOUT_S, CLIENT_TIMEOUT_S_MAX
-
-if TYPE_CHECKING:
-    from rocinante.client import Client
-
+lazy from rocinante.cli.diagnostics import explain_unavailable, raise_if_unreachable
+lazy from rocinante.client import Client
+lazy from rocinante.client.endpoints import parse_endpoints
+lazy from rocinante.net.tokens import TOKEN_ENV_VAR, read_client_token, read_environment_token
 
 CLUSTER_ENV_VAR: Final = "ROCINANTE_CLUSTER"
 DEFAULT_ENDPOINTS_HELP: Final = "127.0.0.1, ports 35001 to 35003"
@@ -90,8 +90,6 @@ class CliSettings:
 
         The first available source wins: --cluster, --config, the environment, the local cluster configuration file, and
         finally the three default ports on localhost. Raises InvalidArgument or ConfigError."""
-        from rocinante.client.endpoints import parse_endpoints
-
         if self.cluster is not None and self.config is not None:
             raise errors.InvalidArgument(
                 "--config", "cannot be combined with --cluster: use only one of them to specify the nodes"
@@ -120,8 +118,6 @@ class CliSettings:
 
     def create_client(self) -> Client:
         """Creates a client for a long-running process that must survive an unreachable cluster."""
-        from rocinante.client import Client
-
         return Client(self.resolve_endpoints(), timeout_s=self.effective_timeout_s)
 
     @contextmanager
@@ -130,8 +126,6 @@ class CliSettings:
 
         If no node is listening, the first request fails immediately unless --timeout is set. If the cluster has no
         leader, the error reports that as the cause."""
-        from rocinante.cli.diagnostics import explain_unavailable, raise_if_unreachable
-
         endpoints = self.resolve_endpoints()
         self._load_agents_token_if_needed(endpoints)
         with self.create_client() as client:
@@ -148,8 +142,6 @@ class CliSettings:
     def reload_token_and_config(self) -> tuple[str, ...]:
         """Reloads the access token and the cluster configuration file from disk, and returns the node endpoints. Raises
         InvalidArgument or ConfigError."""
-        from rocinante.net.tokens import TOKEN_ENV_VAR, read_client_token
-
         if self.token_file is not None:
             os.environ[TOKEN_ENV_VAR] = read_client_token(self.token_file)
         for name in self.found_variables:
@@ -164,8 +156,6 @@ class CliSettings:
     def load_token_file(self, file: Path) -> None:
         """Exports the first token in a user-specified file to the environment, where clients read it. Raises
         BadParameter."""
-        from rocinante.net.tokens import TOKEN_ENV_VAR, read_client_token
-
         try:
             os.environ[TOKEN_ENV_VAR] = read_client_token(file)
         except errors.ConfigError as error:
@@ -175,9 +165,6 @@ class CliSettings:
     def _load_agents_token_if_needed(self, endpoints: tuple[str, ...]) -> None:
         """Exports the token of this host's agents, if their cluster refuses a caller without credentials. If it admits
         one, that caller may have more permissions than the agents."""
-        from rocinante.client import Client
-        from rocinante.net.tokens import TOKEN_ENV_VAR, read_environment_token
-
         is_local = self._uses_local_config and not (self.cluster or os.environ.get(CLUSTER_ENV_VAR))
         has_credentials = TOKEN_ENV_VAR in os.environ or os.environ.get(CERT_ENV_VAR)
         if not is_local or has_credentials or not (token := read_environment_token(credentials.LOCAL_AGENTS_FILE)):

@@ -8,12 +8,12 @@ import os
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rocinante.errors import ConfigError, InvalidArgument
-
-if TYPE_CHECKING:
-    from rocinante.config import ClusterConfig
+lazy from rocinante.config import ClusterConfig, load_config
+lazy from rocinante.net.tls import read_authorities
+lazy from rocinante.net.tokens import TOKEN_ENV_VAR, read_tokens, resolve_client_token, split_token
 
 CACERT_ENV_VAR: Final = "ROCINANTE_CACERT"
 CERT_ENV_VAR: Final = "ROCINANTE_CERT"
@@ -33,8 +33,6 @@ def load_node_config(file: Path | None) -> ClusterConfig | None:
     """Loads the given cluster YAML, or else this host's if it is readable. Raises ConfigError."""
     if file is None and not os.access(LOCAL_CONFIG_FILE, os.R_OK):
         return None
-    from rocinante.config import load_config
-
     return load_config(file or LOCAL_CONFIG_FILE)[0]
 
 
@@ -43,8 +41,6 @@ def find_credentials(config: ClusterConfig | None, endpoints: Collection[str], *
 
     `is_local` is whether `config` describes this host's cluster, to which the files in /etc/rocinante belong. Raises
     ConfigError or InvalidArgument."""
-    from rocinante.net.tokens import TOKEN_ENV_VAR, resolve_client_token, split_token
-
     found: dict[str, str] = {}
     if split_token(resolve_client_token(None)).authorities:
         return _find_required_certificate(config)
@@ -67,8 +63,6 @@ def find_credentials(config: ClusterConfig | None, endpoints: Collection[str], *
 
 def _is_being_secured(config: ClusterConfig) -> bool:
     """Returns whether the secret admits anonymous callers. Some nodes may then have no TLS yet."""
-    from rocinante.net.tokens import read_tokens
-
     secret = config.auth.secret_file
     return _is_readable(secret) and config.is_being_secured(read_tokens(secret))
 
@@ -87,16 +81,12 @@ def _find_authority(config: ClusterConfig | None, *, is_local: bool, is_listed: 
 
 def _trusts_only(trusted: Path, authority: Path) -> bool:
     """Returns whether the file `trusted` has no CA other than those in `authority`."""
-    from rocinante.net.tls import read_authorities
-
     with suppress(ConfigError):
         return set() < set(read_authorities(trusted)) <= set(read_authorities(authority))
     return False
 
 
 def _find_token(config: ClusterConfig | None, *, is_local: bool) -> str:
-    from rocinante.net.tokens import read_tokens
-
     files = (config.auth.node_token_file if config else None, LOCAL_TOKEN_FILE if is_local else None)
     file = next((file for file in files if file and _is_readable(file)), None)
     return next(iter(read_tokens(file).accepted), "") if file else ""
@@ -117,8 +107,6 @@ def _is_readable(file: Path) -> bool:
 
 def read_cluster_authorities(config: ClusterConfig) -> tuple[bytes, ...]:
     """Returns the CA certificates of a cluster in DER format, or none without TLS. Raises ConfigError."""
-    from rocinante.net.tls import read_authorities
-
     files = config.tls_files
     return read_authorities(files.authority) if files and isinstance(files.authority, Path) else ()
 

@@ -2,7 +2,7 @@
 
 import time
 from shlex import quote
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -22,10 +22,7 @@ from rocinante.errors import InvalidArgument, NotFound
 from rocinante.formats.datacenter_links import LinkAction, LinkActionResult, LinkState, conflict_to_json, link_to_json
 from rocinante.formats.duration import format_duration
 from rocinante.limits import LINK_SKEW_MS_MAX
-
-if TYPE_CHECKING:
-    from rocinante.client import KeyConflict, KeyWrite, LinkView
-
+lazy from rocinante.client import FlowSelection, KeyConflict, KeyWrite, LinkView
 
 app = typer.Typer(cls=ClusterCliGroup, help="Show and manage links to other datacenters.")
 
@@ -272,8 +269,6 @@ def _confirm_takeover_or_forget(ctx: typer.Context, datacenter: str, action: str
     and `--yes` is not set."""
     if yes:
         return
-    from rocinante.client import FlowSelection
-
     with get_settings(ctx).connect() as client:
         flows = client.flows.count(FlowSelection(origin=datacenter)).flows
         linked = [view.datacenter for view in client.links()]

@@ -3,12 +3,14 @@
 import os
 import socket
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from rocinante.errors import Reason, RocinanteError, Unavailable
-
-if TYPE_CHECKING:
-    from rocinante.client import Client, Status
+lazy from rocinante.client import Client, Status
+lazy from rocinante.client.channel import NonGrpcServerError
+lazy from rocinante.client.endpoints import parse_endpoints
+lazy from rocinante.client.transport import describe_connect_error
+lazy from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S
 
 _START_HINT: Final = (
     "start a local cluster with `rocinante dev`, or an installed node with `systemctl start rocinante@NAME`"
@@ -19,10 +21,6 @@ def raise_if_unreachable(reasons: Mapping[str, Any], *, waits: bool) -> None:
     """Raises Unavailable if every node refuses the connection, fails DNS resolution or does not speak gRPC.
 
     If `waits` is true, nodes may still be starting, so only a protocol mismatch is fatal."""
-    from rocinante.client.channel import NonGrpcServerError
-    from rocinante.client.endpoints import parse_endpoints
-    from rocinante.client.transport import describe_connect_error
-
     fatal_errors: Any = NonGrpcServerError if waits else (ConnectionRefusedError, NonGrpcServerError, socket.gaierror)
     if not all(isinstance(reason, fatal_errors) for reason in reasons.values()):
         return  # a retry may succeed
@@ -42,8 +40,6 @@ def find_responding_node(client: Client, endpoints: Sequence[str]) -> tuple[str,
     """Returns the endpoint and the status of the first node in `endpoints` that responds.
 
     Raises Unavailable if none responds."""
-    from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S
-
     failures: list[str] = []
     reason = ""
     timeout_s = CLIENT_ATTEMPT_TIMEOUT_S if len(endpoints) > 1 else None

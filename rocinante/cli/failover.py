@@ -3,7 +3,7 @@ traffic away."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -24,9 +24,7 @@ from rocinante.formats.failover import (
     StopConfirmation,
 )
 from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S
-
-if TYPE_CHECKING:
-    from rocinante.client import Client
+lazy from rocinante.client import Client
 
 app = typer.Typer(
     cls=ClusterCliGroup, help="Check a failover, and evacuate hosts and datacenters.", no_args_is_help=True

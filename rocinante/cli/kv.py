@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -37,10 +37,7 @@ from rocinante.cli.param_types import duration_parser, integer_parser
 from rocinante.errors import InvalidArgument, NotFound, RocinanteError
 from rocinante.formats.key_json import bytes_to_json, kv_to_json
 from rocinante.limits import VALUE_BYTES_MAX
-
-if TYPE_CHECKING:
-    from rocinante.client import Client, KeyValue, KvEvent
-
+lazy from rocinante.client import Client, KeyValue, KvEvent
 
 app = typer.Typer(cls=ClusterCliGroup, help="Put, get, delete, list and watch keys.", no_args_is_help=True)
 

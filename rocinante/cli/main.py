@@ -14,12 +14,14 @@ import signal
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from copy import copy
 from difflib import SequenceMatcher
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple
 
 import typer
-from typer.core import TyperGroup
+lazy import psutil
+lazy from typer.completion import install_callback, show_callback
 
 from rocinante import errors
 from rocinante.cli import RELOADABLE_COMMANDS, unblock_sighup
@@ -121,22 +123,20 @@ _FREE_TEXT_ARGUMENTS: Final = frozenset({"KEY", "VALUE", "PREFIX"})
 """Arguments whose values may start with a dash."""
 
 
-def load_subcommand(name: str) -> Any:
-    """Imports a subcommand's module and returns its Typer command. Raises ImportError if the module or one of its
+def load_subcommand(name: str, next_argument: str = "") -> Any:
+    """Imports a subcommand's module and returns its Typer command. If `next_argument` selects a command of that group,
+    the group has only this one, because building each takes time. Raises ImportError if the module or one of its
     dependencies is missing."""
     if name not in RELOADABLE_COMMANDS:
         unblock_sighup()
     module, _, attribute = (SUBCOMMANDS[name].location or f"{name}:app").partition(":")
-    app = getattr(importlib.import_module(f"rocinante.cli.{module}"), attribute)
-    command = typer.main.get_command(app)
-    # Root command only.
-    command.params = [
-        param for param in command.params if not {_INSTALL_COMPLETION_FLAG, _SHOW_COMPLETION_FLAG} & set(param.opts)
-    ]
-    if isinstance(command, TyperGroup) and name in command.commands:
-        command = command.commands[name]  # the app is only a container, not a command group
-    command.name = name
-    return command
+    app = copy(getattr(importlib.import_module(f"rocinante.cli.{module}"), attribute))
+    commands = {command.name: command for command in app.registered_commands}
+    if selected := commands.get(name) or commands.get(next_argument):
+        app.registered_commands = [selected]
+    group = typer.main.get_group(app)
+    group.name = name
+    return group.commands.get(name, group)  # an app with a command of that name is only its container
 
 
 class LazyRootGroup(ClusterCliGroup):
@@ -144,6 +144,8 @@ class LazyRootGroup(ClusterCliGroup):
     completion."""
 
     _is_listing = False
+    _next_argument = ""
+    """The argument after the name of the subcommand."""
 
     @contextmanager
     def _command_listing_mode(self) -> Iterator[None]:
@@ -157,6 +159,10 @@ class LazyRootGroup(ClusterCliGroup):
     def list_commands(self, _ctx: Any) -> list[str]:
         return list(SUBCOMMANDS)
 
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        self._next_argument = args[1] if len(args) > 1 else ""
+        return super().resolve_command(ctx, args)
+
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         entry = SUBCOMMANDS.get(cmd_name)
         if entry is None:
@@ -165,7 +171,7 @@ class LazyRootGroup(ClusterCliGroup):
             return CliCommand(cmd_name, help=entry.help, rich_help_panel=entry.panel)
         if cmd_name not in self.commands:
             try:
-                self.commands[cmd_name] = load_subcommand(cmd_name)
+                self.commands[cmd_name] = load_subcommand(cmd_name, self._next_argument)
             except ModuleNotFoundError as error:
                 ctx.fail(f"'{cmd_name}' requires the Python module {error.name}, which is not installed")
         return self.commands[cmd_name]
@@ -231,8 +237,6 @@ def handle_completion_flags(command: Any, arguments: Sequence[str]) -> None:
     if shell not in _SHELLS:
         problem = f"{shell!r} is not one of" if shell_args else "cannot detect the shell; specify one of"
         raise typer.BadParameter(f"{problem} {', '.join(_SHELLS)}", param_hint=f"'{option}'")
-    from typer.completion import install_callback, show_callback
-
     parameter = next(param for param in command.params if option in param.opts)
     with typer.Context(command, info_name=PROGRAM) as ctx:
         (show_callback if option == _SHOW_COMPLETION_FLAG else install_callback)(ctx, parameter, shell)
@@ -241,8 +245,6 @@ def handle_completion_flags(command: Any, arguments: Sequence[str]) -> None:
 def _detect_shell() -> str:
     """Returns the name of the nearest ancestor process that is a shell, falling back to $SHELL, or "" if neither is
     known."""
-    import psutil
-
     with suppress(psutil.Error):
         for parent in psutil.Process().parents():
             if (name := parent.name()) in _SHELLS:
@@ -254,7 +256,9 @@ def run(args: Sequence[str] | None = None) -> int:
     """Runs one command line and returns the exit status. Only exceptions that terminate the process propagate."""
     arguments = list(sys.argv[1:] if args is None else args)
     set_output_format(OutputFormat.TABLE)
-    command = typer.main.get_command(app)
+    # Only the root command has the options for completion, which are slow to build.
+    runs_subcommand = not SUBCOMMANDS.keys().isdisjoint(arguments) and arguments[0] not in _HELP_FLAGS
+    command = typer.main.get_group(app) if runs_subcommand else typer.main.get_command(app)
     try:
         handle_completion_flags(command, arguments)
         result = command.main(arguments or ["--help"], prog_name=PROGRAM, standalone_mode=False)

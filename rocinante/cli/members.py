@@ -1,7 +1,7 @@
 """The `rocinante members` and `rocinante leader` commands, which manage cluster membership and leadership."""
 
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -18,9 +18,7 @@ from rocinante.cli.help import argument, option
 from rocinante.cli.output import Columns, OutputTable, escape_unprintable, print_lines
 from rocinante.errors import FailedPrecondition, NotFound, RocinanteError, Unavailable
 from rocinante.identity import format_endpoint, format_id, normalize_address, split_endpoint
-
-if TYPE_CHECKING:
-    from rocinante.client import Client, Member, Members
+lazy from rocinante.client import Client, Member, Members
 
 app = typer.Typer(cls=ClusterCliGroup, help="List, add, promote, move and remove nodes.")
 _complete_members = cluster_completer(lambda client, _: (member.name for member in client.cluster.members().members))

@@ -5,10 +5,12 @@ content."""
 
 import os
 import platform
+import ssl
 from pathlib import Path
 from typing import Annotated
 
 import typer
+lazy import grpc
 
 from rocinante.cli import credentials
 from rocinante.cli.common import OfflineCliCommand, get_settings, parse_nonempty_path, print_result, subcommand
@@ -18,6 +20,12 @@ from rocinante.compiled import describe_interpreted
 from rocinante.errors import EXIT_USAGE, ConfigError
 from rocinante.identity import format_endpoint, format_id, server_id
 from rocinante.version import DATA_FORMAT, PROTOCOL_VERSION, __version__
+lazy from rocinante.config import load_config
+lazy from rocinante.config.external_checks import check_tls_files, resolve_host_names
+lazy from rocinante.config.parsers import parse_listen_addresses
+lazy from rocinante.net import http2
+lazy from rocinante.server.auth.config_checks import check_access_config
+lazy from rocinante.server.daemon.main import run
 
 app = typer.Typer()
 
@@ -79,9 +87,6 @@ def run_node(
 
     Exit status: 1 port in use, 2 invalid configuration, 65 data is corrupt or belongs to another node, 74 disk failure,
     75 data directory temporarily unavailable (in use by another process, or out of space)."""
-    from rocinante.config.parsers import parse_listen_addresses
-    from rocinante.server.daemon.main import run
-
     try:
         addresses = parse_listen_addresses(listen.split(",")) if listen.strip() else ()
     except ValueError as error:
@@ -96,34 +101,34 @@ def show_version(
         bool, option("--transport", "Include the transport and its libraries in JSON and YAML output.")
     ] = False,
 ) -> None:
-    """Show the versions of this program, the node-to-node protocol, the data format and the HTTP/2 library.
+    """Show the versions of this program, the node-to-node protocol, the data format, Python, OpenSSL and the HTTP/2
+    library.
 
     The gRPC transport is that of the nodes in the file named by `rocinante --config FILE`, or else in
     /etc/rocinante/rocinante.yaml. Without a file, it is the built-in transport, `lean`, which all clients use. The
     output describes a process that starts now, not one that is already running.
 
-    JSON output: `{version, protocol_version, data_format, python, compiled}`. `--transport` adds `transport`,
-    `http2_library` and `libraries`."""
-    from rocinante.net import http2
-
+    JSON output: `{version, protocol_version, data_format, python, openssl, compiled}`. `--transport` adds
+    `transport`, `http2_library` and `libraries`."""
     python = platform.python_version()
+    openssl = ssl.OPENSSL_VERSION.split()[1]
     interpreted = describe_interpreted()
     transport = _read_transport(get_settings(ctx).config)
     libraries = http2.get_library_versions()
     if transport == "grpcio":
-        import grpc
-
         libraries["grpcio"] = grpc.__version__
     document: dict[str, object] = {
         "version": __version__,
         "protocol_version": PROTOCOL_VERSION,
         "data_format": DATA_FORMAT,
         "python": python,
+        "openssl": openssl,
         "compiled": not interpreted,
     }
     if with_transport:
         document |= {"transport": transport, "http2_library": http2.library, "libraries": libraries}
-    details = ", ".join(f"{name} {value or 'unknown'}" for name, value in {"transport": transport, **libraries}.items())
+    parts = {"transport": transport, **libraries, "OpenSSL": openssl}
+    details = ", ".join(f"{name} {value or 'unknown'}" for name, value in parts.items())
     # Scripts cut fields out of this output, so additions go at the end of the line, outside the parentheses.
     text = [
         f"rocinante {__version__} (protocol {PROTOCOL_VERSION}, data format {DATA_FORMAT}, Python {python}) [{details}]"
@@ -137,8 +142,6 @@ def _read_transport(config_file: Path | None) -> str | None:
     """Returns the gRPC transport of the given or the local configuration, or None if that file cannot be loaded."""
     if config_file is None and not os.access(credentials.LOCAL_CONFIG_FILE, os.F_OK):
         return "lean"
-    from rocinante.config import load_config
-
     try:
         return load_config(config_file or credentials.LOCAL_CONFIG_FILE)[0].grpc.transport.value
     except ConfigError:
@@ -167,10 +170,6 @@ def check_config(ctx: typer.Context, file: Annotated[Path, argument("FILE", "Clu
     checked. Host names are resolved, and a name that does not resolve produces a warning.
 
     JSON output: `{valid, problems, warnings}`, and for a valid file `{cluster, datacenter, controllers}`."""
-    from rocinante.config import load_config
-    from rocinante.config.external_checks import check_tls_files, resolve_host_names
-    from rocinante.server.auth.config_checks import check_access_config
-
     try:
         cluster_config, warnings = load_config(file)
         warnings += check_access_config(file, cluster_config) + check_tls_files(file, cluster_config)

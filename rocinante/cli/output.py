@@ -29,6 +29,11 @@ from operator import attrgetter
 from typing import IO, Any, Final, Literal, NamedTuple, NoReturn
 
 import typer
+lazy import yaml
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from rocinante.cli.csv_format import format_csv_line
 from rocinante.errors import RocinanteError
@@ -138,8 +143,6 @@ def _find_control_characters(text: str) -> set[str]:
 def _encode_yaml(value: Any) -> str:
     """Encodes a value as YAML with the same content as the JSON output. Non-ASCII text is kept, unless it contains
     control characters, in which case the whole document is escaped to ASCII."""
-    import yaml
-
     value = json.loads(_encode_json(value, indent=None))
     dump = partial(yaml.dump, Dumper=yaml.CSafeDumper, sort_keys=False, width=_PLAIN_WIDTH)
     text = str(dump(value, allow_unicode=True))
@@ -298,10 +301,6 @@ def _fit_to_terminal(
 ) -> list[str]:
     """Formats rows of escaped and possibly styled cells as lines, and wraps or truncates the cells that do not fit the
     terminal. No column becomes narrower than its minimum, so a line may remain too wide."""
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
     texts = [[Text.from_ansi(cell, no_wrap=overflow == "ellipsis", overflow=overflow) for cell in row] for row in rows]
     table = Table.grid(padding=(0, _COLUMN_GAP, 0, 0), pad_edge=True)  # rich miscounts if the last column has no gap
     for min_width, is_right_aligned, *cells in zip(min_widths, right_aligned, *texts, strict=True):
@@ -413,9 +412,6 @@ def progress_bar(description: str) -> Iterator[Callable[..., None]]:
     if not sys.stderr.isatty():
         yield lambda *_: None
         return
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
-
     columns = (TextColumn("{task.description}"), BarColumn(), TextColumn("{task.fields[rate]}"), TimeElapsedColumn())
     with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
         task, active = bar.add_task(description, total=None, rate=""), [description]

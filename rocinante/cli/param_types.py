@@ -22,13 +22,11 @@ COUNT_MAX: Final = 2**63 - 1
 """Maximum value of a count, a limit or a log index."""
 DURATION_METAVAR: Final = "DURATION"
 """The metavar of an option that takes a duration."""
-_INTEGER_PATTERN: Final = re.compile(r"(0x[0-9a-f]+|[+-]?\d[\d_]*)(\.0*)?", re.IGNORECASE | re.ASCII)
+_INTEGER_PATTERN: Final = r"(?ai)(0x[0-9a-f]+|[+-]?\d[\d_]*)(\.0*)?"
 _DIGITS_MAX: Final = 40
 """Maximum length of a number. No option needs longer ones, and parsing them would be slow."""
 _PORT_MAX: Final = 65_535
-_SERVICE_ENDPOINT_PATTERN: Final = re.compile(
-    r"(\d+(?:\.\d+){3}|\[[0-9a-f:.]+\]):([a-z0-9-]*[a-z][a-z0-9-]*)", re.IGNORECASE | re.ASCII
-)
+_SERVICE_ENDPOINT_PATTERN: Final = r"(?ai)(\d+(?:\.\d+){3}|\[[0-9a-f:.]+\]):([a-z0-9-]*[a-z][a-z0-9-]*)"
 """Matches an IP address followed by a service name instead of a port number."""
 
 
@@ -83,7 +81,7 @@ def integer_parser(minimum: int = 0, maximum: int = COUNT_MAX) -> Callable[[obje
 
     def parse_bounded_integer(value: object) -> int:
         text = str(value).strip()
-        match = _INTEGER_PATTERN.fullmatch(text[:_DIGITS_MAX])
+        match = re.fullmatch(_INTEGER_PATTERN, text[:_DIGITS_MAX])
         if match is None:
             raise typer.BadParameter(f"{text[:_DIGITS_MAX]!r} is not an integer")
         number = int(match[1], 0 if "x" in match[1].lower() else 10)
@@ -106,7 +104,7 @@ def resolve_service_port(value: object) -> str:
     """Replaces a service name in an endpoint with its port: `192.0.2.1:https` becomes `192.0.2.1:443`. Any other text,
     such as a backend name that contains a colon, is returned unchanged."""
     text = str(value).strip()
-    match = _SERVICE_ENDPOINT_PATTERN.fullmatch(text)
+    match = re.fullmatch(_SERVICE_ENDPOINT_PATTERN, text)
     return f"{match[1]}:{_parse_port(match[2])}" if match else text
 
 

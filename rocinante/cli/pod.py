@@ -4,17 +4,27 @@ import logging
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from rocinante.cli.common import parse_nonempty_path, subcommand
 from rocinante.cli.help import CliCommand, option
 from rocinante.errors import ConfigError, DataDirectoryError, InvalidArgument, StorageError
-
-if TYPE_CHECKING:
-    from rocinante.config import ClusterConfig, NodeConfig
-    from rocinante.kubernetes import PodSupervisor, StatefulSetClient
+lazy from rocinante.config import ClusterConfig, NodeConfig, StorageEngine, load_config
+lazy from rocinante.identity import is_ip, normalize_address
+lazy from rocinante.kubernetes import (
+    NodeClient,
+    PodMembership,
+    PodSupervisor,
+    StatefulSetClient,
+    add_nodes_to_yaml,
+    find_unlisted_pods,
+)
+lazy from rocinante.log_queue import queued_output
+lazy from rocinante.net.tls_manager import TlsManager
+lazy from rocinante.server.daemon.startup_probe import StartupProbeServer
+lazy from rocinante.server.node.persistence.data_directory import find_data_directory
 
 app = typer.Typer()
 
@@ -53,10 +63,6 @@ def run_pod(
     A new pod adds itself to the cluster and is promoted once it has caught up. A pod that is scaled down removes itself
     before it stops, while a pod that only restarts remains a member. The exit status is the same as for `rocinante
     node`."""
-    from rocinante.config import StorageEngine, load_config
-    from rocinante.kubernetes import StatefulSetClient
-    from rocinante.log_queue import queued_output
-
     cluster_config, _ = load_config(config)
     if cluster_config.storage.engine is StorageEngine.MEMORY:
         raise InvalidArgument("storage", "must not be memory, because a pod would lose all data when it restarts")
@@ -76,12 +82,6 @@ def _build_pod_supervisor(
     config: Path, cluster_config: ClusterConfig, stateful_set: StatefulSetClient, address: str, data_dir: Path | None
 ) -> PodSupervisor:
     """Builds the pod supervisor and its dependencies. Raises InvalidArgument or ConfigError."""
-    from rocinante.config import load_config
-    from rocinante.identity import is_ip
-    from rocinante.kubernetes import NodeClient, PodMembership, PodSupervisor
-    from rocinante.net.tls import TlsManager
-    from rocinante.server.daemon.startup_probe import StartupProbeServer
-
     file = _prepare_config_file(config, cluster_config, stateful_set, address)
     pod_config, _ = load_config(file)
     node_config = pod_config.find_node(stateful_set.pod)
@@ -115,9 +115,6 @@ def _prepare_config_file(
 ) -> Path:
     """Returns the node's configuration file: the shared cluster configuration if it lists this pod, otherwise a newly
     written copy that adds the pod. Raises InvalidArgument."""
-    from rocinante.identity import normalize_address
-    from rocinante.kubernetes import add_nodes_to_yaml, find_unlisted_pods
-
     name = stateful_set.pod
     try:
         address = normalize_address(address) if address else ""
@@ -145,8 +142,6 @@ def _prepare_config_file(
 def _refresh_config_file(config: Path, stateful_set: StatefulSetClient, address: str) -> None:
     """Regenerates the pod's copy of the configuration. An invalid file only causes a warning, because the node reports
     it."""
-    from rocinante.config import load_config
-
     try:
         _prepare_config_file(config, load_config(config)[0], stateful_set, address)
     except (ConfigError, InvalidArgument, OSError) as error:
@@ -156,8 +151,6 @@ def _refresh_config_file(config: Path, stateful_set: StatefulSetClient, address:
 def _find_existing_data(config: ClusterConfig, node_config: NodeConfig, data_dir: Path | None) -> Path | None:
     """Returns the directory that contains the node's data, or None. Unreadable data counts as present, so that the node
     reports the error."""
-    from rocinante.server.node.persistence.data_directory import find_data_directory
-
     if data_dir is not None:
         return data_dir if (data_dir / "identity.json").exists() else None
     try:

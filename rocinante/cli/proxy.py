@@ -3,7 +3,7 @@
 import re
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -16,10 +16,15 @@ from rocinante.cli.output import OutputFormat, print_error
 from rocinante.cli.services_file import DEFAULT_SERVICES_FILE, SERVICES_HELP, ServicesOption
 from rocinante.errors import ConfigError, InvalidArgument
 from rocinante.files import write_file_atomically
-
-if TYPE_CHECKING:
-    from rocinante.agents.affinity.proxy_config.options import ProxyOptions
-    from rocinante.backends.settings import ServiceConfig
+lazy from rocinante.agents.affinity import caddy_check, nginx_check
+lazy from rocinante.agents.affinity.cookie_check import check_cookies
+lazy from rocinante.agents.affinity.listeners import parse_local_address
+lazy from rocinante.agents.affinity.proxy_config import caddy, envoy, haproxy, nginx_leases, nginx_router, nginx_stream
+lazy from rocinante.agents.affinity.proxy_config.digests import compute_caddy_digest, format_nginx_digest
+lazy from rocinante.agents.affinity.proxy_config.options import ProxyOptions
+lazy from rocinante.agents.services.config import load_services
+lazy from rocinante.backends.settings import BackendName, Balance, Protocol, ServiceConfig
+lazy from rocinante.cli import haproxy_check
 
 app = typer.Typer(
     cls=ClusterCliGroup, help="Configure nginx, Caddy, Envoy or HAProxy for sticky sessions.", no_args_is_help=True
@@ -120,11 +125,6 @@ def generate_config(
 
     While the agent is down, the proxy sends an issued cookie to the backend that it names, and Envoy also hashes a
     known key as the agent would. Other requests then fail, because a wrong backend would end the login."""
-    from rocinante.agents.affinity.cookie_check import check_cookies
-    from rocinante.agents.affinity.listeners import parse_local_address
-    from rocinante.agents.affinity.proxy_config import envoy, haproxy
-    from rocinante.agents.affinity.proxy_config.options import ProxyOptions
-
     is_nginx = proxy is ProxyKind.NGINX
     _check_options(
         ("--part", part, is_nginx or (proxy, part) == (ProxyKind.ENVOY, "script"), "to nginx, or as script to envoy"),
@@ -220,11 +220,6 @@ def check_site(
         option("--haproxy FILE", "A file that HAProxy loads. Repeat it for each. The services file is then optional."),
     ] = None,
 ) -> None:
-    from rocinante.agents.affinity import caddy_check, nginx_check
-    from rocinante.agents.affinity.cookie_check import check_cookies
-    from rocinante.agents.services.config import load_services
-    from rocinante.cli import haproxy_check
-
     has_services = not haproxy or services != DEFAULT_SERVICES_FILE or services.exists()
     configs = load_services(services) if has_services else {}
     problems, warnings = check_cookies(configs)
@@ -254,8 +249,6 @@ def _check_options(*rules: tuple[str, object, bool, str]) -> None:
 
 
 def _select_named(file: Path, service: str) -> list[ServiceConfig]:
-    from rocinante.agents.services.config import load_services
-
     configs = load_services(file)
     selected = [config for name, config in configs.items() if service in ("", name)]
     if not selected:
@@ -279,9 +272,6 @@ def _select_served(
 
 
 def _explain_omission(service: ServiceConfig, proxy: ProxyKind, part: StreamPart | None) -> str:
-    from rocinante.agents.affinity.proxy_config import haproxy
-    from rocinante.backends.settings import Balance, Protocol
-
     if proxy is ProxyKind.HAPROXY:
         return haproxy.explain_unsupported(service)
     if service.balance is Balance.CONNECTION:
@@ -296,9 +286,6 @@ def _explain_omission(service: ServiceConfig, proxy: ProxyKind, part: StreamPart
 
 
 def _render_handover(services: list[ServiceConfig], proxy: ProxyKind, upstreams: list[str]) -> str:
-    from rocinante.agents.affinity.proxy_config import caddy, envoy, nginx_router
-    from rocinante.backends.settings import BackendName
-
     if not (services := [service for service in services if service.is_issued]):
         raise InvalidArgument("--handover", "requires a service with an issued cookie")
     for item in (item for service in services for item in service.backends):
@@ -314,10 +301,6 @@ def _render_handover(services: list[ServiceConfig], proxy: ProxyKind, upstreams:
 
 
 def _render_caddy(services: list[ServiceConfig], options: ProxyOptions, relay: str, *, has_keepalive: bool) -> str:
-    from rocinante.agents.affinity.listeners import parse_local_address
-    from rocinante.agents.affinity.proxy_config import caddy
-    from rocinante.agents.affinity.proxy_config.digests import compute_caddy_digest
-
     standby = parse_local_address(relay, "--relay") if relay else constants.CADDY_STANDBY_ADDRESS
     if isinstance(standby, Path) or standby == options.agent:
         raise InvalidArgument("--relay", "must be IP:PORT for caddy, and not the agent's address")
@@ -334,10 +317,6 @@ def _render_nginx(
     has_leases: bool,
     has_queue: bool,
 ) -> str:
-    from rocinante.agents.affinity.listeners import parse_local_address
-    from rocinante.agents.affinity.proxy_config import nginx_leases, nginx_router, nginx_stream
-    from rocinante.agents.affinity.proxy_config.digests import format_nginx_digest
-
     if part is StreamPart.SCRIPT:
         return nginx_stream.render_script()
     # No program listens on the agent's port at all addresses, so that port is free at the other loopback addresses.

@@ -6,7 +6,7 @@ from functools import partial
 from operator import itemgetter
 from pathlib import Path
 from shutil import get_terminal_size
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -24,9 +24,8 @@ from rocinante.cli.output import Columns, OutputTable, print_table, refresh_unti
 from rocinante.cli.param_types import duration_parser as parse_duration
 from rocinante.errors import NotFound
 from rocinante.formats.duration import format_duration
-
-if TYPE_CHECKING:
-    from rocinante.ratelimit import Limited
+lazy from rocinante.cli.rate_limit_usage import build_no_usage_error, fetch_usage
+lazy from rocinante.ratelimit import Limited, limited_to_json, redact
 
 app = typer.Typer(cls=ClusterCliGroup, help="Show rate-limited clients and reset their counters.", no_args_is_help=True)
 
@@ -55,8 +54,6 @@ def list_limited_clients(ctx: typer.Context, count: CountOption = None) -> None:
     refused}]}`."""
     with get_settings(ctx).connect() as client:
         limited_keys = client.limits.limited()[:count]
-    from rocinante.ratelimit import limited_to_json
-
     documents = [limited_to_json(entry) for entry in limited_keys]
     print_result(
         ctx,
@@ -108,8 +105,6 @@ def show_usage(
     requires the agent's limits file.
 
     JSON output: a list of `{name, key, window_s, used, limit, left, resets_ms}`."""
-    from rocinante.cli.rate_limit_usage import fetch_usage
-
     files = files or ([LOCAL_LIMITS_FILE] if os.access(LOCAL_LIMITS_FILE, os.R_OK) else [])
     with get_settings(ctx).connect() as client:
         documents = fetch_usage(client, limit, key, files)
@@ -138,9 +133,6 @@ def clear_counter(ctx: typer.Context, limit: LimitArgument, key: KeyArgument) ->
     """Reset a rate-limited client's counter for the current window.
 
     JSON output: `{given_back}`."""
-    from rocinante.cli.rate_limit_usage import build_no_usage_error
-    from rocinante.ratelimit import redact
-
     with get_settings(ctx).connect() as client:
         try:
             restored = client.limits.clear(limit, key)

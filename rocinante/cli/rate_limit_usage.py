@@ -7,14 +7,13 @@ from collections.abc import Iterator, Sequence
 from difflib import get_close_matches
 from pathlib import Path
 from shlex import join
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from rocinante.errors import NotFound
 from rocinante.ratelimit import get_window_end_ms, get_window_id, redact
 from rocinante.ratelimit.counter_encoding import format_descriptor, parse_descriptors
-
-if TYPE_CHECKING:
-    from rocinante.client import Client
+lazy from rocinante.agents.ratelimit.config import load_rules
+lazy from rocinante.client import Client
 
 
 class _MatchedRateLimitRule(NamedTuple):
@@ -58,8 +57,6 @@ def fetch_usage(client: Client, name: str, key: str, files: Sequence[Path]) -> l
 def _find_rate_limit_rule(name: str, key: str, files: Sequence[Path]) -> _MatchedRateLimitRule | None:
     if not files:
         return None
-    from rocinante.agents.ratelimit.config import load_rules
-
     rules = load_rules(files)
     for domain, entries in parse_descriptors(name, key):
         if (match := rules.find_match(domain, entries)) is not None and not match.limit.is_unlimited:

@@ -11,6 +11,8 @@ from rocinante.cli import credentials
 from rocinante.cli.common import OfflineCliCommand, get_settings, parse_nonempty_path, print_result, subcommand
 from rocinante.cli.help import CliGroup, argument, option
 from rocinante.errors import InvalidArgument, NotFound
+lazy from rocinante.net.secret import create_secret
+lazy from rocinante.net.tokens import attach_authorities, read_client_token, resolve_client_token, split_token
 
 app = typer.Typer(cls=CliGroup, help="Create the cluster secret, and print its token or CA.", no_args_is_help=True)
 
@@ -45,8 +47,6 @@ def create(
 
     It has a CA and the node token. Create it once, and copy it to every node together with the cluster YAML. A node
     looks for it at the YAML's path with the suffix .secret, unless auth.secretFile is set."""
-    from rocinante.net.secret import create_secret
-
     content = create_secret(allows_anonymous=anonymous)
     file = file or _DEFAULT_FILE
     if file == Path("-"):
@@ -63,8 +63,6 @@ def print_token(ctx: typer.Context) -> None:
     """Print the node token, which has all permissions, together with the CA.
 
     Use it to log in to the web UI. Give agents and applications their own tokens with `rocinante access token`."""
-    from rocinante.net.tokens import attach_authorities, read_client_token
-
     config = credentials.load_node_config(get_settings(ctx).config)
     if not (config and (file := config.auth.node_token_file) and (token := read_client_token(file))):
         raise NotFound("this host has no node token: run the command on a node's host, or use --config FILE")
@@ -77,8 +75,6 @@ def print_authority(ctx: typer.Context) -> None:
     """Print the cluster's CA certificate in PEM format, for tools such as curl, etcdctl, Prometheus and browsers.
 
     It comes from the caller's token, or else from this host's secret. It is not confidential."""
-    from rocinante.net.tokens import resolve_client_token, split_token
-
     authorities = split_token(resolve_client_token(None)).authorities
     if not authorities and (config := credentials.load_node_config(get_settings(ctx).config)):
         authorities = credentials.read_cluster_authorities(config)

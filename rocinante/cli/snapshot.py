@@ -8,7 +8,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
+lazy from collections.abc import Callable
 
 import typer
 
@@ -37,15 +38,18 @@ from rocinante.formats.backup_history import MAX_AGE_S
 from rocinante.formats.snapshot_file import SavedSnapshot, SnapshotWriter, read_content, read_header
 from rocinante.identity import format_id
 from rocinante.limits import MIB
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from rocinante.client import Client
-    from rocinante.config import ClusterConfig, NodeConfig
-    from rocinante.state.kv.backend import BackendFactory
-    from rocinante.state.machine import StateMachine
-
+lazy from rocinante.client import Client
+lazy from rocinante.config import ClusterConfig, NodeConfig, StorageEngine, load_config
+lazy from rocinante.server.node.persistence.data_directory import choose_restore_target
+lazy from rocinante.server.node.restore import (
+    create_data_directories,
+    is_missing_or_empty,
+    load_snapshot_state,
+    open_stopped_node,
+    temporary_key_store_factory,
+)
+lazy from rocinante.state.kv.backend import COUNT_ONLY, BackendFactory
+lazy from rocinante.state.machine import StateMachine
 
 app = typer.Typer(
     cls=ClusterCliGroup,
@@ -141,8 +145,6 @@ def _download_snapshot(
 
 def _save_from_stopped_node(data_dir: Path, file: Path, writer: SnapshotWriter) -> tuple[StateMachine, SnapshotSource]:
     """Writes the state of a stopped node to `writer`, built from its snapshot and all subsequent log entries."""
-    from rocinante.server.node.restore import open_stopped_node
-
     with ExitStack() as stack:
         with progress_bar("reading") as advance:
             stopped_node = stack.enter_context(open_stopped_node(data_dir, advance, file))
@@ -232,8 +234,6 @@ def create_backup(
 
 def _default_min_free_bytes(cli_settings: CliSettings) -> int:
     """Returns the free space that a node on the same disk needs to accept writes and take its own snapshots."""
-    from rocinante.config import load_config
-
     reserve = 0 if cli_settings.config is None else load_config(cli_settings.config)[0].storage.disk_reserve_bytes
     return max(2 * reserve, BACKUP_MIN_FREE_MIB * MIB)
 
@@ -306,8 +306,6 @@ def restore_snapshot(
 
     JSON output: the fields of `snapshot save` without `path`, and `{paths, moved, cluster_id}`. `lineage` is the new
     one."""
-    from rocinante.server.node.restore import create_data_directories, temporary_key_store_factory
-
     saved = read_header(file)
     cluster_config, nodes = _select_nodes_to_restore(config, name)
     new_lineage = _resolve_lineage_id(
@@ -357,8 +355,6 @@ def _warn_about_links(config: ClusterConfig) -> None:
 
 def _select_nodes_to_restore(config: Path, name: str | None) -> tuple[ClusterConfig, tuple[NodeConfig, ...]]:
     """Loads the cluster configuration and returns it with the nodes whose data directories will be created."""
-    from rocinante.config import StorageEngine, load_config
-
     cluster_config, _ = load_config(config)
     if cluster_config.storage.engine is StorageEngine.MEMORY:
         raise ConfigError(
@@ -404,16 +400,12 @@ def _resolve_data_directory(
     config: ClusterConfig, node_config: NodeConfig, data_dir: Path | None, name: str | None
 ) -> Path:
     """Returns the directory in which a restored node will look for its data."""
-    from rocinante.server.node.persistence.data_directory import choose_restore_target
-
     if data_dir is not None and name is not None:
         return data_dir.absolute()
     return choose_restore_target(config, node_config, data_dir)
 
 
 def _check_directories_empty(directories: Iterable[Path]) -> None:
-    from rocinante.server.node.restore import is_missing_or_empty
-
     for directory in directories:
         if not is_missing_or_empty(directory):
             raise FailedPrecondition(
@@ -431,9 +423,6 @@ def _load_and_verify_state(
     """Loads a state machine from a snapshot's content, as a node would, and checks it against the header.
 
     `keys` creates the backend that stores the keys. If it is None, the keys are only counted."""
-    from rocinante.server.node.restore import load_snapshot_state
-    from rocinante.state.kv.backend import COUNT_ONLY
-
     with progress_bar("checking") as advance:
         state = load_snapshot_state(_iter_chunks_with_progress(chunks, total, advance), source_name, keys or COUNT_ONLY)
     if saved is not None and (saved.index, saved.term) != state.position:

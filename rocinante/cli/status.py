@@ -11,11 +11,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
-from rocinante.cli.backend import fetch_services, notable_backends_to_json, print_notable_backends
+from rocinante.cli.backend_summary import fetch_services, notable_backends_to_json, print_notable_backends
 from rocinante.cli.common import CliSettings, get_settings, limit_option, print_result, subcommand
 from rocinante.cli.diagnostics import find_responding_node
 from rocinante.cli.failover import fetch_summary
@@ -36,17 +36,17 @@ from rocinante.cli.param_types import duration_parser as parse_duration
 from rocinante.errors import EXIT_FAILED, EXIT_UNAVAILABLE, RocinanteError
 from rocinante.formats.dataclass_convert import dataclass_to_dict, rename_keys
 from rocinante.formats.duration import format_duration
-from rocinante.formats.health import HealthLevel, event_to_json
+from rocinante.formats.events import event_to_json
+from rocinante.formats.health import HealthLevel
 from rocinante.identity import format_id
 from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S, LOG_LINES_MAX
 from rocinante.version import LATEST_VERSION_FEATURES
-
-if TYPE_CHECKING:
-    from rocinante.client import Client, PeerStatus, Status
-    from rocinante.formats.backends import ServiceStatus
-    from rocinante.formats.failover import FailoverStatus
-    from rocinante.formats.health import Alert, ClusterEvent, Incident
-
+lazy from rocinante.client import Client, PeerStatus, Status
+lazy from rocinante.formats.backends import ServiceStatus
+lazy from rocinante.formats.events import ClusterEvent, Incident
+lazy from rocinante.formats.failover import FailoverStatus
+lazy from rocinante.formats.health import Alert
+lazy from rocinante.net.tls import resolve_client_tls_files
 
 app = typer.Typer()
 
@@ -336,8 +336,6 @@ def print_health_summary(status: Status) -> None:
 
 
 def _build_docs_url(status: Status, page: str) -> str:
-    from rocinante.net.tls import resolve_client_tls_files
-
     scheme = "https" if resolve_client_tls_files() else "http"
     return f"{scheme}://{status.endpoint}/docs/{page}"
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 from itertools import chain, groupby, islice
 from operator import attrgetter
 from shlex import quote
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -45,9 +45,7 @@ from rocinante.formats.duration import format_duration
 from rocinante.stick_tables import StickEntry, StickError, StickTable, Value, encode_data
 from rocinante.stick_tables.keys import escape_cli_argument
 from rocinante.stick_tables.values import SourceValues, StickEntryFilter, aggregate_entries, parse_thresholds
-
-if TYPE_CHECKING:
-    from rocinante.client import Client
+lazy from rocinante.client import Client
 
 app = typer.Typer(
     cls=ClusterCliGroup, help="List, get, put, watch and clear HAProxy stick tables.", no_args_is_help=True

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from rocinante.cli.output import OutputTable, escape_unprintable
-from rocinante.client.key_types import EventKind
+from rocinante.client.key_events import EventKind
 from rocinante.client.stick_tables import FoundStick, StickChange, StickTableInfo
 from rocinante.formats.duration import format_duration
 from rocinante.formats.stick_table_json import entry_data_to_json, table_to_json, values_to_json

@@ -3,7 +3,7 @@ no I/O."""
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from rocinante.cli.param_types import DisplaySeconds
 from rocinante.errors import InvalidArgument
@@ -12,9 +12,7 @@ from rocinante.stick_tables import TYPES, Column, KeyType, Rate, Shape, StickErr
 from rocinante.stick_tables.keys import parse_key_candidates
 from rocinante.stick_tables.table import FIXED_KEY_BYTES
 from rocinante.stick_tables.values import ScalarValue
-
-if TYPE_CHECKING:
-    from rocinante.client import StickTableInfo
+lazy from rocinante.client import StickTableInfo
 
 NEW_TABLE_EXPIRE_MS: Final = 3_600_000
 """The minimum `expire` of a table that `stick put` creates."""

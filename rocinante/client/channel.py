@@ -17,7 +17,6 @@ import os
 import random
 import select
 import socket
-import ssl
 import threading
 import time
 from collections import deque
@@ -25,7 +24,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Final, Self
+from typing import Final, Self, cast
+lazy import ssl
 
 from rocinante.client import atfork, blocking_primitives
 from rocinante.client.constants import CLIENT_IDLE_TIMEOUT_S
@@ -49,7 +49,6 @@ long."""
 _SETTINGS_FRAME_TYPE: Final = 4
 """Frame type of SETTINGS, the first frame that a server sends (RFC 9113, section 3.4)."""
 _FRAME_TYPE_OFFSET: Final = 3
-_WOULD_BLOCK_ERRORS: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 class NonGrpcServerError(OSError):
@@ -136,6 +135,8 @@ class ClientChannel:
         self._lock = threading.Lock()
         """Guards all attributes below. It is released while a thread polls the socket."""
         self._socket = socket.create_connection((address, port), timeout_s)
+        self._is_tls = tls is not None
+        self._would_block_errors = (BlockingIOError, *((ssl.SSLWantReadError, ssl.SSLWantWriteError) if tls else ()))
         self._buffer = memoryview(bytearray(_BUFFER_BYTES))
         scheme = "http" if tls is None else "https"
         self._http2 = ClientConnection(time.monotonic(), endpoint, scheme=scheme, keepalive=_KEEPALIVE)
@@ -326,10 +327,10 @@ class ClientChannel:
         try:
             while size := self._socket.recv_into(self._buffer):
                 self._process_received_bytes(size)
-                if size < _BUFFER_BYTES and not (isinstance(self._socket, ssl.SSLSocket) and self._socket.pending()):
+                if size < _BUFFER_BYTES and not (self._is_tls and cast("ssl.SSLSocket", self._socket).pending()):
                     return
             self._handle_disconnect("the connection was closed")
-        except _WOULD_BLOCK_ERRORS:
+        except self._would_block_errors:
             return
         except FatalConnectionError as error:
             self._handle_disconnect(str(error))
@@ -351,7 +352,7 @@ class ClientChannel:
             while self._unsent or (self._http2.needs_flush and (data := self._http2.data_to_send())):
                 self._unsent = self._unsent or memoryview(data)
                 self._unsent = self._unsent[self._socket.send(self._unsent) :]
-        except _WOULD_BLOCK_ERRORS:
+        except self._would_block_errors:
             pass
         except OSError:
             self._handle_disconnect("the connection was closed")

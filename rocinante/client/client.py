@@ -15,19 +15,19 @@ not executed) and OutcomeUnknown (the call timed out, and the write may have bee
 The sub-clients are imported on first use, so a program that only reads a key does not pay for loading all of them."""
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Unpack
+from typing import Unpack
 
 from rocinante.client import atfork
 from rocinante.client.connection import ClosingContext, Connection, Options
-
-if TYPE_CHECKING:
-    from rocinante.client.backends.api import BackendClient
-    from rocinante.client.cluster import AdminClient, ClusterClient
-    from rocinante.client.flows import FlowTableClient
-    from rocinante.client.kv import KvClient
-    from rocinante.client.rate_limits import RateLimitClient
-    from rocinante.client.stick_tables import StickTableClient
-    from rocinante.formats.datacenter_links import KeyConflicts, LinkAction, LinkActionResult, LinkView
+lazy from rocinante.client.admin import AdminClient
+lazy from rocinante.client.backends.api import BackendClient
+lazy from rocinante.client.cluster import ClusterClient
+lazy from rocinante.client.datacenter_links import control_link, list_datacenter_links, list_link_conflicts
+lazy from rocinante.client.flows import FlowTableClient
+lazy from rocinante.client.kv import KvClient
+lazy from rocinante.client.rate_limits import RateLimitClient
+lazy from rocinante.client.stick_tables import StickTableClient
+lazy from rocinante.formats.datacenter_links import KeyConflicts, LinkAction, LinkActionResult, LinkView
 
 
 class _LazySubclient[T]:
@@ -70,15 +70,11 @@ class CommonClient(ClosingContext):
     def links(self, *, include_removed: bool = False, timeout_s: float | None = None) -> tuple[LinkView, ...]:
         """Returns the other configured datacenters and the status of the replication link to each. Any node can serve
         this request. `include_removed` adds those that are no longer configured but still have flows here."""
-        from rocinante.client.cluster import list_datacenter_links
-
         return list_datacenter_links(self._connection, timeout_s, include_removed=include_removed)
 
     def link_conflicts(self, *, timeout_s: float | None = None) -> KeyConflicts:
         """Returns the last 1,000 conflicts between concurrent writes of a key in different datacenters, newest first.
         Any node can serve this request."""
-        from rocinante.client.cluster import list_link_conflicts
-
         return list_link_conflicts(self._connection, timeout_s)
 
     def control_link(
@@ -99,8 +95,6 @@ class CommonClient(ClosingContext):
 
         Without `timeout_s`, `takeover` and `forget` run until they are complete. They report their progress to
         `on_step`. Raises NotFound or FailedPrecondition."""
-        from rocinante.client.cluster import control_link
-
         return control_link(self._connection, datacenter, action, timeout_s, on_step)
 
 
@@ -128,48 +122,34 @@ class Client(CommonClient):
     @_LazySubclient
     def kv(self) -> KvClient:
         """The key-value API: keys, locks and transactions with etcd's semantics."""
-        from rocinante.client.kv import KvClient
-
         return KvClient(self._connection)
 
     @_LazySubclient
     def cluster(self) -> ClusterClient:
         """The cluster API: membership, leadership and node status."""
-        from rocinante.client.cluster import ClusterClient
-
         return ClusterClient(self._connection)
 
     @_LazySubclient
     def admin(self) -> AdminClient:
         """The admin API: maintenance operations on a single node."""
-        from rocinante.client.cluster import AdminClient
-
         return AdminClient(self._connection)
 
     @_LazySubclient
     def flows(self) -> FlowTableClient:
         """The flow table API."""
-        from rocinante.client.flows import FlowTableClient
-
         return FlowTableClient(self._connection)
 
     @_LazySubclient
     def backends(self) -> BackendClient:
         """The API for the state and health of the application's backends."""
-        from rocinante.client.backends.api import BackendClient
-
         return BackendClient(self._connection)
 
     @_LazySubclient
     def sticks(self) -> StickTableClient:
         """The API for HAProxy stick tables."""
-        from rocinante.client.stick_tables import StickTableClient
-
         return StickTableClient(self._connection)
 
     @_LazySubclient
     def limits(self) -> RateLimitClient:
         """The API for rate limits that are enforced across all processes."""
-        from rocinante.client.rate_limits import RateLimitClient
-
         return RateLimitClient(self._connection)

@@ -1,7 +1,6 @@
 """The state that all sub-clients of a client share: endpoints, session and transport, with one method for each retry
 policy."""
 
-import logging
 import random
 import time
 from abc import ABC, abstractmethod
@@ -11,8 +10,9 @@ from functools import partial
 from math import inf
 from pathlib import Path
 from secrets import token_hex
-from typing import TYPE_CHECKING, Protocol, Self, TypedDict
+from typing import Protocol, Self, TypedDict
 from weakref import WeakSet
+lazy import logging
 
 from rocinante.client import atfork, constants
 from rocinante.client.constants import CLIENT_CLOSE_TIMEOUT_S, CLIENT_FIRST_CONNECT_TIMEOUT_S
@@ -36,11 +36,8 @@ from rocinante.identity import format_endpoint
 from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S, CLIENT_TIMEOUT_S
 from rocinante.net.tokens import resolve_client_token
 from rocinante.pb.v1 import cluster_pb2
-
-if TYPE_CHECKING:
-    from rocinante.client.types import Member
-
-logger = logging.getLogger(__name__)
+lazy from rocinante.client.cluster_types import Member
+lazy from rocinante.net.tls import resolve_client_tls_files
 
 
 class Options(TypedDict, total=False):
@@ -71,7 +68,7 @@ class ClosingContext(ABC):
         except RocinanteError as close_error:
             if error is None or (isinstance(error, SystemExit) and not error.code):
                 raise
-            logger.warning(
+            logging.getLogger(__name__).warning(
                 "failed to close %s while handling another error: %s", type(self).__name__, close_error.message
             )
 
@@ -106,8 +103,6 @@ class Connection:
         cert: str | Path | None = None,
         key: str | Path | None = None,
     ) -> None:
-        from rocinante.net.tls import resolve_client_tls_files
-
         self._seeds, self._discover = self._parse_endpoints(endpoints), discover
         self._timeout_s, self._try_timeout_s = check_timeout(timeout_s), check_timeout(try_timeout_s)
         self._token, self._tls = resolve_client_token(token), resolve_client_tls_files(cacert, cert, key, token=token)
@@ -164,7 +159,7 @@ class Connection:
                 writer.close()
             except RocinanteError as error:
                 if first_error is not None:
-                    logger.warning("failed to close another writer: %s", error.message)
+                    logging.getLogger(__name__).warning("failed to close another writer: %s", error.message)
                 first_error = first_error or error
         session = self._sessions.detach()
         self.caller.close()

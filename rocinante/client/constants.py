@@ -3,8 +3,7 @@ rocinante/limits.py."""
 
 from typing import Final
 
-from rocinante.backends.votes import REPORT_INTERVAL_MS
-from rocinante.limits import KIB, MIB
+from rocinante.limits import KIB, MIB, REPORT_INTERVAL_MS
 
 # --- flows
 FLOW_DELETE_KEYS_MAX: Final = 10_000

@@ -45,9 +45,6 @@ FLOW_RANK: Final = ClientMethod("/rocinante.v1.Flow/Rank", flow_pb2.RankFlowsReq
 FLOW_DELETE: Final = ClientMethod(
     "/rocinante.v1.Flow/Delete", flow_pb2.DeleteFlowsRequest, flow_pb2.DeleteFlowsResponse
 )
-FLOW_WAIT_APPLIED: Final = ClientMethod(
-    "/rocinante.v1.Flow/WaitApplied", flow_pb2.WaitAppliedRequest, flow_pb2.WaitAppliedResponse
-)
 FLOW_WATCH: Final = ClientMethod("/rocinante.v1.Flow/Watch", flow_pb2.WatchFlowsRequest, flow_pb2.WatchFlowsResponse)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack, overload
+from typing import Any, Literal, TypedDict, Unpack, overload
 
 import numpy as np
 from numpy.typing import NDArray
@@ -80,12 +80,10 @@ from rocinante.flows.extensions import build_cut_batch
 from rocinante.formats.agents import count_connected_gateways
 from rocinante.limits import FLOW_BATCH_BYTES_MAX, FLOW_BATCH_RECORDS_MAX, FLOW_GET_KEYS_MAX, FLOW_LIST_RECORDS_MAX
 from rocinante.pb.v1 import flow_pb2
-
-if TYPE_CHECKING:
-    from rocinante.client.affinity.affinity import FlowAffinity
-    from rocinante.client.affinity.assignment import AffinityConflict
-    from rocinante.client.key_types import Ttl
-    from rocinante.client.mirror.flow_mirror import FlowMirror
+lazy from rocinante.client.affinity.affinity import FlowAffinity
+lazy from rocinante.client.affinity.assignment import AffinityConflict
+lazy from rocinante.client.mirror.flow_mirror import FlowMirror, LocalFlowMirror
+lazy from rocinante.client.mirror.shared.mirror import SharedFlowMirror
 
 
 def encode_batches(flows: FlowRecord | Iterable[FlowRecord] | FlowColumns | bytes) -> list[bytes]:
@@ -716,8 +714,6 @@ class FlowTableClient(CommonFlows):
         - `name`: the service under which operators see this load balancer, such as "web".
 
         Raises InvalidArgument."""
-        from rocinante.client.affinity.affinity import FlowAffinity
-
         return FlowAffinity(
             self,
             self._connection,
@@ -735,11 +731,7 @@ class FlowTableClient(CommonFlows):
     def _get_mirror_class(self, *, shared: bool) -> Any:
         """Returns the class that `mirror` instantiates. The asyncio client overrides this."""
         if shared:
-            from rocinante.client.mirror.shared.mirror import SharedFlowMirror
-
             return SharedFlowMirror
-        from rocinante.client.mirror.flow_mirror import LocalFlowMirror
-
         return LocalFlowMirror
 
 

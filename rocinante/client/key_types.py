@@ -8,7 +8,6 @@ from datetime import timedelta
 from typing import Final
 
 from rocinante.client.methods import ClientMethod
-from rocinante.enums import NamedIntEnum
 from rocinante.errors import InvalidArgument, Reason, ResourceExhausted
 from rocinante.formats.duration import EXAMPLES, parse_duration
 from rocinante.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
@@ -86,25 +85,6 @@ class KeyValue:
 
 
 @dataclass(frozen=True, slots=True)
-class PutResult:
-    """The result of `client.kv.put`. It is falsy only if `if_absent` was set and the key already existed."""
-
-    revision: int
-    """The revision of the key-value store after the request."""
-    previous: KeyValue | None
-    """The key's previous value, if it was requested and existed. With `if_absent`, this is the existing value that was
-    kept."""
-    written: bool = True
-
-    def __bool__(self) -> bool:
-        return self.written
-
-    @classmethod
-    def from_pb(cls, answer: rpc_pb2.PutResponse) -> PutResult:
-        return cls(answer.header.revision, _previous_from_pb(answer))
-
-
-@dataclass(frozen=True, slots=True)
 class RangeResult:
     """The result of a range read. Iterating over it yields the items."""
 
@@ -124,74 +104,7 @@ class RangeResult:
         return cls(key_values_from_pb(answer.kvs), answer.more, answer.count, revision or answer.header.revision)
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteResult:
-    """The result of `client.kv.delete`."""
-
-    deleted: int
-    revision: int
-    """The revision of the key-value store after the request."""
-    previous: tuple[KeyValue, ...]
-    """The deleted keys with their values, if they were requested."""
-
-    @classmethod
-    def from_pb(cls, answer: rpc_pb2.DeleteRangeResponse) -> DeleteResult:
-        return cls(answer.deleted, answer.header.revision, key_values_from_pb(answer.prev_kvs))
-
-
-@dataclass(frozen=True, slots=True)
-class CompactResult:
-    """The result of `client.kv.compact`."""
-
-    revision: int
-
-
-@dataclass(frozen=True, slots=True)
-class TxnResult:
-    """The result of a committed transaction."""
-
-    succeeded: bool
-    """Whether all conditions were met. If so, the `then` operations were executed, otherwise the `otherwise`
-    operations."""
-    responses: tuple[RangeResult | PutResult | DeleteResult | TxnResult, ...]
-    """The result of each executed operation, in order."""
-    revision: int
-    """The revision of the key-value store after the request."""
-
-
-class EventKind(NamedIntEnum):
-    """The type of a watch event for keys or flows. It can be compared with its name: `event.kind == "PUT"`."""
-
-    PUT = 0
-    DELETE = 1
-    EXPIRE = 2
-    """The flow's deadline has passed. Only for flows."""
-    RESET = 3
-    """A snapshot starts: discard all flows, because PUT events for the whole table follow. Only for flows."""
-    SYNCED = 4
-    """The snapshot is complete, and incremental changes follow. Only for flows."""
-
-    def __bool__(self) -> bool:
-        """Returns True for every event kind, including PUT, whose value is 0."""
-        return True
-
-
-@dataclass(frozen=True, slots=True)
-class KvEvent:
-    """A change to a key, as delivered by a watch."""
-
-    kind: EventKind
-    item: KeyValue
-    """The changed key. For a deletion, only `key` and `mod_revision` are set."""
-    previous: KeyValue | None = None
-    """The key before the change, if the watch requested it and the key existed."""
-
-    @classmethod
-    def from_pb(cls, event: kv_pb2.Event) -> KvEvent:
-        return cls(EventKind(int(event.type)), KeyValue.from_pb(event.kv), _previous_from_pb(event))
-
-
-def _previous_from_pb(message: rpc_pb2.PutResponse | kv_pb2.Event) -> KeyValue | None:
+def previous_from_pb(message: rpc_pb2.PutResponse | kv_pb2.Event) -> KeyValue | None:
     return KeyValue.from_pb(message.prev_kv) if message.HasField("prev_kv") else None
 
 

@@ -4,11 +4,12 @@ Keys and values are bytes. Text arguments are encoded as UTF-8, and results are 
 
 from collections.abc import Callable, Iterator
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rocinante.client import atfork
 from rocinante.client.connection import Connection
 from rocinante.client.constants import CLIENT_RANGE_PAGE_KEYS, LOCK_TTL_S, MIRROR_BYTES_MAX
+from rocinante.client.key_events import KvEvent
 from rocinante.client.key_types import (
     KV_COMPACT,
     KV_DELETE,
@@ -16,11 +17,7 @@ from rocinante.client.key_types import (
     KV_PUT,
     KV_RANGE,
     UNBOUNDED_RANGE_END,
-    CompactResult,
-    DeleteResult,
     KeyValue,
-    KvEvent,
-    PutResult,
     RangeResult,
     Ttl,
     delete_request,
@@ -31,14 +28,14 @@ from rocinante.client.key_types import (
     to_bytes,
     ttl_to_seconds,
 )
+from rocinante.client.key_write_results import CompactResult, DeleteResult, PutResult
 from rocinante.client.kv_watch import KvWatch
 from rocinante.errors import Internal, InvalidArgument, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
-
-if TYPE_CHECKING:
-    from rocinante.client.lock import DistributedLock
-    from rocinante.client.mirror.key_mirror import KeyMirror
-    from rocinante.client.txn import Txn
+lazy from rocinante.client import txn
+lazy from rocinante.client.lock import DistributedLock
+lazy from rocinante.client.mirror.key_mirror import KeyMirror
+lazy from rocinante.client.txn import Txn
 
 
 class SortTarget(IntEnum):
@@ -100,9 +97,7 @@ class KvClient:
     def _put_if_absent(
         self, key: bytes | str, value: bytes | str, ttl: Ttl | None, timeout_s: float | None
     ) -> PutResult:
-        with atfork.fork_guard:
-            from rocinante.client import txn
-        transaction = txn.Txn(self._connection).when(txn.version(key) == 0).then(txn.put(key, value, ttl=ttl))
+        transaction = self.txn().when(txn.version(key) == 0).then(txn.put(key, value, ttl=ttl))
         result = transaction.otherwise(txn.get(key)).commit(timeout_s=timeout_s)
         match result.responses[0]:
             case PutResult() as put:
@@ -245,9 +240,7 @@ class KvClient:
     def txn(self) -> Txn:
         """Returns a transaction builder: `kv.txn().when(...).then(...).otherwise(...).commit()` (client/txn.py)."""
         with atfork.fork_guard:
-            from rocinante.client.txn import Txn
-
-        return Txn(self._connection)
+            return Txn(self._connection)
 
     def lock(
         self,
@@ -265,9 +258,7 @@ class KvClient:
         - `on_lost`: called in another thread if the holder may have lost the lock.
         """
         with atfork.fork_guard:
-            from rocinante.client.lock import DistributedLock
-
-        return DistributedLock(self._connection, self, name, ttl=ttl, wait_s=wait_s, on_lost=on_lost)
+            return DistributedLock(self._connection, self, name, ttl=ttl, wait_s=wait_s, on_lost=on_lost)
 
     def compact(self, revision: int, *, timeout_s: float | None = None) -> CompactResult:
         """Discards the key history before `revision`. Raises OutOfRange if that revision is already compacted or in the
@@ -331,6 +322,4 @@ class KvClient:
 
     def _get_mirror_class(self) -> Any:
         """Returns the class that `mirror` instantiates. The asyncio client overrides this."""
-        from rocinante.client.mirror.key_mirror import KeyMirror
-
         return KeyMirror

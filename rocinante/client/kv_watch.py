@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from typing import Protocol
 
 from rocinante.client.connection import Connection
-from rocinante.client.key_types import KV_WATCH, KvEvent, RangeResult
+from rocinante.client.key_events import KvEvent
+from rocinante.client.key_types import KV_WATCH, RangeResult
 from rocinante.client.streams import RESUMABLE_METADATA, ReplayCursor, ResumableWatch
 from rocinante.client.transport import ClientResponseStream
 from rocinante.errors import FailedPrecondition, InvalidArgument, OutOfRange

@@ -14,11 +14,11 @@ import time
 from abc import abstractmethod
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from rocinante.client.connection import Connection
 from rocinante.client.flow_messages import FLOW_GET, FLOW_WATCH, entry_from_pb
-from rocinante.client.key_types import EventKind
+from rocinante.client.key_events import EventKind
 from rocinante.client.lag_monitor import LagMonitor, LagProbe
 from rocinante.client.methods import ClientMethod
 from rocinante.client.streams import RESUMABLE_METADATA, ReplayCursor, ResumableWatch
@@ -28,9 +28,7 @@ from rocinante.errors import Internal, InvalidArgument, OutOfRange
 from rocinante.flows.key import INDEX_PROBE_KEY
 from rocinante.flows.layout import KEY_V4_BYTES, KEY_V6_BYTES
 from rocinante.pb.v1 import flow_pb2
-
-if TYPE_CHECKING:
-    from rocinante.pb.v1 import stick_pb2
+lazy from rocinante.pb.v1 import stick_pb2
 
 # Flow and stick table responses number their states alike. Looking one up through a response is slow.
 _EVENTS: Final = flow_pb2.WatchFlowsResponse.EVENTS

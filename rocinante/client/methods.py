@@ -4,15 +4,13 @@ defined next to their result types.
 Generated stubs are not used. The messages of `rocinante.pb` have their own descriptor pool, whereas grpcio's stubs look
 messages up in the default pool, where another etcd client may already have registered its own."""
 
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from rocinante.pb.v1 import cluster_pb2 as pb
 from rocinante.pb.v1 import monitoring_pb2
 
 
-@dataclass(frozen=True, slots=True)
-class ClientMethod[Q, R]:
+class ClientMethod[Q, R](NamedTuple):
     """Describes a gRPC method by its path and its request and response types."""
 
     path: str

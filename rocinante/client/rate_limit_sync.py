@@ -20,7 +20,7 @@ import numpy as np
 
 from rocinante.client.blocking_primitives import run_blocking
 from rocinante.client.connection import Connection
-from rocinante.client.key_types import EventKind
+from rocinante.client.key_events import EventKind
 from rocinante.client.log_watch import monitor_watch_lag
 from rocinante.client.mirror.base import StreamingMirror
 from rocinante.client.stick_tables import (

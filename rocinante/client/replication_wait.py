@@ -18,15 +18,17 @@ from math import inf
 from typing import Final
 
 from rocinante.client.blocking_primitives import run_in_background, wait_for_result
+from rocinante.client.cluster_types import Member
 from rocinante.client.connection import Connection
-from rocinante.client.flow_messages import FLOW_WAIT_APPLIED
-from rocinante.client.methods import MEMBERS
+from rocinante.client.methods import MEMBERS, ClientMethod
 from rocinante.client.retry import AttemptFailed, AttemptParams, Deadline, RetryAction, RetryingCall
-from rocinante.client.types import Member
 from rocinante.errors import InvalidArgument, NotApplied, NotFound, RocinanteError
 from rocinante.identity import format_id
 from rocinante.pb.v1 import cluster_pb2, flow_pb2
 
+FLOW_WAIT_APPLIED: Final = ClientMethod(
+    "/rocinante.v1.Flow/WaitApplied", flow_pb2.WaitAppliedRequest, flow_pb2.WaitAppliedResponse
+)
 COMMITTED: Final = "committed"
 ALL: Final = "all"
 APPLIED: Final = "applied:"

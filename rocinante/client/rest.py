@@ -13,6 +13,7 @@ from typing import Any, Unpack
 from rocinante.client.backends.api import CommonBackends
 from rocinante.client.client import CommonClient
 from rocinante.client.cluster import ClusterClient
+from rocinante.client.cluster_types import Member, Members
 from rocinante.client.connection import Connection, Options
 from rocinante.client.constants import CLIENT_ENDPOINTS_MAX, CLIENT_RANGE_PAGE_KEYS
 from rocinante.client.flow_messages import (
@@ -22,15 +23,8 @@ from rocinante.client.flow_messages import (
     encode_flow_keys,
 )
 from rocinante.client.flows import CommonFlows
-from rocinante.client.key_types import (
-    DeleteResult,
-    KeyValue,
-    PutResult,
-    Ttl,
-    reduce_page_size,
-    to_bytes,
-    ttl_to_seconds,
-)
+from rocinante.client.key_types import KeyValue, Ttl, reduce_page_size, to_bytes, ttl_to_seconds
+from rocinante.client.key_write_results import DeleteResult, PutResult
 from rocinante.client.rest_transport import (
     BYTES,
     HTTP,
@@ -43,7 +37,7 @@ from rocinante.client.rest_transport import (
     key_path,
 )
 from rocinante.client.retry import Deadline, Timeout
-from rocinante.client.types import CutFlowsResult, FlowEntry, Member, Members
+from rocinante.client.types import CutFlowsResult, FlowEntry
 from rocinante.errors import InvalidArgument, NotFound, ResourceExhausted
 from rocinante.formats.agents import AgentView, agent_from_json
 from rocinante.net.tokens import split_token

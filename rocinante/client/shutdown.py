@@ -19,6 +19,7 @@ import sys
 import threading
 from typing import Any, Final, Protocol
 from weakref import WeakSet
+lazy from multiprocessing.util import Finalize
 
 _FORCE_EXIT_DELAY_S: Final = 5.0
 """Time after which the process exits by force if its main thread does not handle the re-sent signal."""
@@ -45,8 +46,6 @@ def register_exit_hook(hook: ExitHook, *, handles_sigterm: bool = True) -> None:
     `handles_sigterm`, no signal handler is installed for it."""
     _hooks.add(hook)
     if multiprocessing.process.parent_process() is not None and os.getpid() not in _worker_pids:
-        from multiprocessing.util import Finalize
-
         _worker_pids.add(os.getpid())
         Finalize(None, _run_exit_hooks, exitpriority=10)
     is_main_thread = threading.current_thread() is threading.main_thread()
@@ -76,8 +75,6 @@ def fail_exit() -> None:
     its buffered files. A failed final flush of standard error changes only the exit status. A `multiprocessing` worker
     can end without that flush, so its last finalizer exits instead."""
     if os.getpid() in _worker_pids:
-        from multiprocessing.util import Finalize
-
         Finalize(None, _exit_worker, exitpriority=-sys.maxsize)
     else:
         sys.stderr = _FailingStream(sys.stderr)

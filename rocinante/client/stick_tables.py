@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from rocinante.client.connection import Connection
 from rocinante.client.constants import CLIENT_LIST_PAGE_RECORDS
-from rocinante.client.key_types import EventKind
+from rocinante.client.key_events import EventKind
 from rocinante.client.lag_monitor import LagProbe
 from rocinante.client.log_watch import LogWatch
 from rocinante.client.methods import ClientMethod

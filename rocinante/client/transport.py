@@ -17,7 +17,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
 
@@ -48,10 +48,8 @@ from rocinante.net.connection import CallEnded
 from rocinante.net.metadata import reason_from_metadata
 from rocinante.net.resolver import HostResolver
 from rocinante.net.tokens import bearer_metadata
-
-if TYPE_CHECKING:
-    from rocinante.client.pipeline import PipelineChannel
-    from rocinante.net.tls import TlsFiles
+lazy from rocinante.client.pipeline import PipelineChannel
+lazy from rocinante.net.tls import TlsFiles, create_client_context, describe_verification_error
 
 Metadata = tuple[tuple[str, str | bytes], ...]
 
@@ -101,8 +99,6 @@ def describe_connect_error(error: OSError, *, has_certificate: bool, uses_tls: b
     if isinstance(error, NonGrpcServerError):
         return "the server speaks HTTP, not gRPC: use the gRPC port, not the REST port"
     if isinstance(error, ssl.SSLCertVerificationError):
-        from rocinante.net.tls import describe_verification_error
-
         return describe_verification_error(error)
     if isinstance(error, ssl.SSLError) and "wrong version number" in str(error).lower().replace("_", " "):
         return "the server uses plaintext, not TLS: set ROCINANTE_CACERT to an empty value, and use no token with a CA"
@@ -130,8 +126,6 @@ _tls_contexts: Final[dict[TlsFiles, tuple[object, ssl.SSLContext]]] = {}
 def get_tls_context(files: TlsFiles) -> ssl.SSLContext:
     """Returns the TLS context for the current content of the files, or for their last valid content. Raises ConfigError
     if they have never been valid."""
-    from rocinante.net.tls import create_client_context
-
     stamps, cached = files.stat_files(), _tls_contexts.get(files)
     if cached is not None and cached[0] == stamps:
         return cached[1]
@@ -293,8 +287,6 @@ class GrpcClientTransport:
 
     def open_pipeline(self, method: ClientMethod[Any, Any], attempt: AttemptParams) -> PipelineChannel:
         """Returns the write stream to a node, and opens it if necessary. Raises `AttemptFailed`."""
-        from rocinante.client.pipeline import PipelineChannel  # may load NumPy, which a client of keys does not need
-
         endpoint = attempt.endpoint
 
         def replace_pipeline() -> PipelineChannel:

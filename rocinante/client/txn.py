@@ -14,17 +14,15 @@ from rocinante.client.key_types import (
     KV_END_LEASE,
     KV_GRANT_LEASE,
     KV_TXN,
-    DeleteResult,
-    PutResult,
     RangeResult,
     Ttl,
-    TxnResult,
     delete_request,
     key_range,
     put_request,
     to_bytes,
     ttl_to_seconds,
 )
+from rocinante.client.key_write_results import DeleteResult, PutResult, TxnResult
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
 

@@ -21,7 +21,7 @@ from rocinante.config.node_lock import is_local_address, local_node_addresses
 from rocinante.errors import ConfigError
 from rocinante.identity import format_endpoint, is_ip, is_loopback, split_endpoint
 from rocinante.net.resolver import RESOLVER, IpAddresses, describe_lookup_error
-from rocinante.net.tls import TlsManager
+from rocinante.net.tls_manager import TlsManager
 from rocinante.net.tokens import read_tokens
 
 SERVICE_USER: Final = "rocinante"

@@ -3,13 +3,11 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 from rocinante.errors import InvalidArgument
 from rocinante.formats.dataclass_convert import dataclass_to_dict, rename_keys
-
-if TYPE_CHECKING:
-    from rocinante.pb.v1 import cluster_pb2
+lazy from rocinante.pb.v1 import cluster_pb2
 
 BALANCER_KIND: Final = "balancer"
 """The kind of a load balancer that uses a flow affinity."""

@@ -1,14 +1,11 @@
-"""Data types for the alerts, events, metrics and traffic of a cluster, as reported by servers and displayed by
-clients."""
+"""Data types for the alerts and metrics of a cluster, as reported by servers and displayed by clients."""
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Annotated, Any, Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
-from rocinante.formats.dataclass_convert import dataclass_to_dict
-from rocinante.identity import format_id
 from rocinante.pb.v1 import monitoring_pb2 as pb
 
 
@@ -60,54 +57,6 @@ class HealthSummary:
     state: Annotated[str, "The last part of `text`: the current leader and the number of connected nodes"] = ""
 
 
-@dataclass(frozen=True, slots=True)
-class ClusterEvent:
-    """An event recorded by a node. It is identified by `node` and `at_ms`, because no two events of a node have the
-    same timestamp."""
-
-    node: int
-    at_ms: Annotated[int, "Time of the event (Unix ms) on the cluster clock"]
-    node_name: Annotated[str, "The node that reported the event"]
-    kind: Annotated[str, "Machine-readable event type, such as `leader` or `member-silent`"]
-    level: HealthLevel
-    subject: Annotated[str, "The node, datacenter, agent or backend that the event is about"]
-    text: str
-    log_index: Annotated[int, "For a change of a backend's state, the log entry that made it; otherwise 0"] = 0
-
-
-@dataclass(frozen=True, slots=True)
-class IncidentEpisode:
-    """An uninterrupted period during which an alert was active."""
-
-    from_ms: Annotated[int, "Start time (Unix ms)"]
-    to_ms: Annotated[int, "End time (Unix ms); 0 if ongoing"]
-
-
-@dataclass(frozen=True, slots=True)
-class Incident:
-    """An alert from its start to its resolution, or a single point-in-time event."""
-
-    kind: Annotated[str, "The kind of its alert or event, such as `member-silent`"]
-    level: HealthLevel
-    subject: Annotated[str, "The node, datacenter, agent or backend that the incident is about"]
-    text: str
-    from_ms: Annotated[int, "Start time (Unix ms); 0 if unknown"]
-    to_ms: Annotated[int, "End time (Unix ms); 0 if ongoing"]
-    times: Annotated[
-        int, "Number of occurrences. An alert that recurs within 10 minutes belongs to the same incident"
-    ] = 1
-    episodes: Annotated[
-        tuple[IncidentEpisode, ...], "The period of each occurrence, oldest first; empty if there was only one"
-    ] = ()
-
-
-def incident_from_event(event: ClusterEvent) -> Incident:
-    """Converts an event to an incident of zero duration, making sure that its text names the node it is about."""
-    is_named = event.subject != event.node_name or event.subject in event.text
-    text = event.text if is_named else f"{event.subject}: {event.text}"
-    return Incident(event.kind, event.level, event.subject, text, event.at_ms, event.at_ms)
-
-
 class MetricSeries(NamedTuple):
     """Time series of node metrics. `values[node][metric]` has one value per step, with NaN where it is unknown."""
 
@@ -148,11 +97,6 @@ removed."""
 NODE_METRIC_NAMES: Final = tuple(metric.name for metric in NODE_METRICS)
 
 
-def event_to_json(event: ClusterEvent) -> dict[str, Any]:
-    """Converts an event to its REST API representation."""
-    return dataclass_to_dict(event) | {"node": format_id(event.node)}
-
-
 def sort_by_severity(alerts: Iterable[Alert]) -> tuple[Alert, ...]:
     """Sorts alerts by level, most severe first. Alerts of the same level keep their order."""
     return tuple(sorted(alerts, key=lambda alert: -alert.level.rank))
@@ -190,68 +134,3 @@ AGENT_KINDS: Final = frozenset(
     | {f"balancer-{problem}" for problem in ("silent", "not-ready", "conflicts")}
 )
 """Kinds of events and alerts that are hidden from callers whose permissions are limited to services."""
-
-
-ByteRate = Annotated[float | None, "Both directions combined; null if not known yet"]
-
-
-@dataclass(frozen=True, slots=True)
-class ClientTraffic:
-    """The traffic of one client of a backend or service."""
-
-    address: str
-    flows: int
-    bytes_per_second: ByteRate
-
-
-@dataclass(frozen=True, slots=True)
-class TopTalker:
-    """The traffic of one backend or service. A service is an address that clients connect to."""
-
-    name: str
-    address: Annotated[str, "Address and port; empty for a backend that has only a name"]
-    flows: int
-    share: Annotated[float, "Its fraction of all flows"]
-    bytes_per_second: ByteRate
-    states: Annotated[Mapping[str, int], "Number of flows by state"]
-    clients: Annotated[tuple[ClientTraffic, ...], "The busiest clients"]
-
-
-@dataclass(frozen=True, slots=True)
-class TrafficSummary:
-    """The traffic in the flow table: totals, and the busiest backends or services."""
-
-    flows: Annotated[int, "Total number of flows in the table"]
-    is_exact: Annotated[bool, "False if the numbers are estimated from a sample of a large table"]
-    bytes_per_second: ByteRate
-    count: Annotated[int, "Total number of backends or services, which may exceed the number listed"]
-    carriers: Annotated[tuple[TopTalker, ...], "The busiest backends or services, by descending flow count"]
-
-
-@dataclass(frozen=True, slots=True)
-class GrowthContributor:
-    """A client or backend that accounts for part of the growth of a traffic anomaly."""
-
-    name: Annotated[
-        str, "The contributing client or, if the anomaly is about a client, the backend that it connects to"
-    ]
-    share: Annotated[float, "The fraction of the growth that it accounts for"]
-
-
-@dataclass(frozen=True, slots=True)
-class TrafficAnomaly:
-    """A backend, service or client whose flow count differs significantly from the previous hour."""
-
-    kind: Annotated[str, "`backend`, `service` or `client`"]
-    name: str
-    flows: Annotated[int, "Current flow count"]
-    usual: Annotated[int, "Median flow count over the previous hour"]
-    curve: Annotated[tuple[int, ...], "Flow count for each minute, oldest first"]
-    makers: Annotated[tuple[GrowthContributor, ...], "The main contributors to the growth"]
-    unanswered: Annotated[float, "The fraction of its flows that are unanswered TCP connection attempts"]
-
-
-@dataclass(frozen=True, slots=True)
-class TrafficAnomalyReport:
-    minutes: Annotated[int, "Number of minutes in each curve. No anomalies are reported during the first 10 minutes"]
-    changes: Annotated[tuple[TrafficAnomaly, ...], "The anomalies, largest first"]

@@ -11,16 +11,14 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rocinante.config import NodeConfig
 from rocinante.errors import AlreadyExists, FailedPrecondition, NotFound, RocinanteError, Unauthenticated, Unavailable
 from rocinante.identity import parse_id
 from rocinante.kubernetes import constants
 from rocinante.kubernetes.stateful_set import StatefulSetClient, parse_pod_ordinal
-
-if TYPE_CHECKING:
-    from rocinante.client import Client, Member
+lazy from rocinante.client import Client, Member
 
 logger = logging.getLogger(__name__)
 

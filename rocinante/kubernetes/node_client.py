@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from rocinante.config import ClusterConfig, NodeConfig
 from rocinante.errors import ConfigError
@@ -11,9 +11,7 @@ from rocinante.kubernetes import constants
 from rocinante.net.http_client import send_request
 from rocinante.net.tls import TlsFiles, create_client_context
 from rocinante.net.tokens import bearer_header, read_client_token, read_tokens
-
-if TYPE_CHECKING:
-    from rocinante.client import Client
+lazy from rocinante.client import Client
 
 _WILDCARD_TO_LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 """Maps each wildcard listen address to the loopback address at which the node can be reached."""
@@ -34,8 +32,6 @@ class NodeClient:
 
     def connect(self, endpoints: Sequence[str]) -> Client:
         """Returns a cluster client for `endpoints` that uses the node's credentials. Raises ConfigError."""
-        from rocinante.client import Client
-
         token, files = self._read_credentials()
         if files is None:
             return Client(endpoints, token=token, cacert="", cert="", key="")

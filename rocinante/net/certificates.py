@@ -4,13 +4,15 @@ import base64
 import re
 from collections.abc import Sequence
 from datetime import UTC, datetime
+from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from cryptography import x509
+lazy from cryptography.exceptions import InvalidSignature
+lazy from cryptography.x509 import Certificate
 
 from rocinante.errors import ConfigError
-
-if TYPE_CHECKING:
-    from cryptography.x509 import Certificate
 
 _PEM_BEGIN: Final = b"-----BEGIN CERTIFICATE-----"
 _PEM_CERTIFICATE: Final = re.compile(_PEM_BEGIN + rb"([\sA-Za-z0-9+/=]+)-----END CERTIFICATE-----")
@@ -37,8 +39,6 @@ def parse_authorities(content: bytes, path: Path) -> tuple[bytes, ...]:
 
 def read_certificates(content: bytes, path: object) -> list[Certificate]:
     """Parses the certificates of a PEM file in order. A node's own certificate is the first. Raises ConfigError."""
-    from cryptography import x509
-
     try:
         return x509.load_pem_x509_certificates(content)
     except ValueError:
@@ -49,9 +49,7 @@ def check_certificate_validity(content: bytes, path: Path) -> None:
     """Raises ConfigError if the first certificate has expired or is not valid yet.
 
     A client-only installation lacks `cryptography` and leaves this check to the node."""
-    try:
-        import cryptography  # noqa: F401
-    except ImportError:
+    if find_spec("cryptography") is None:
         return
     leaf = read_certificates(content, path)[0]
     if reason := _describe_validity_error(leaf):
@@ -90,8 +88,6 @@ def _certificate_expiry_time(certificate: Certificate) -> float:
 
 
 def _is_issued_by(certificate: Certificate, issuer: Certificate) -> bool:
-    from cryptography.exceptions import InvalidSignature
-
     try:
         certificate.verify_directly_issued_by(issuer)
     except InvalidSignature, TypeError, ValueError:

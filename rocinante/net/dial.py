@@ -19,7 +19,8 @@ from rocinante.net.client import CallFailed, GrpcClientProtocol
 from rocinante.net.client_connection import ClientConnection
 from rocinante.net.keepalive import KeepaliveOptions
 from rocinante.net.resolver import RESOLVER, HostResolver, IpAddresses, describe_lookup_error
-from rocinante.net.tls import TlsManager, describe_tls_error
+from rocinante.net.tls import describe_tls_error
+from rocinante.net.tls_manager import TlsManager
 
 __all__ = [
     "UNREACHABLE",

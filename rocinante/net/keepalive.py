@@ -2,9 +2,9 @@
 
 All times are in seconds of a monotonic clock."""
 
-from dataclasses import dataclass
 from enum import Enum
 from math import floor
+from typing import NamedTuple
 
 from rocinante.net import constants
 
@@ -17,8 +17,7 @@ def next_check_time(now_s: float, interval_s: float) -> float:
     return interval_s * (floor(now_s / interval_s) + 1)
 
 
-@dataclass(frozen=True, slots=True)
-class KeepaliveOptions:
+class KeepaliveOptions(NamedTuple):
     """Keepalive settings: when to ping an idle connection, and how often the peer may ping."""
 
     idle_s: float = constants.KEEPALIVE_IDLE_S

@@ -137,7 +137,7 @@ def encode_status_message(text: str) -> bytes:
 
 
 def decode_status_message(header: bytes) -> str:
-    return unquote(header.decode("latin-1"), errors="replace")
+    return unquote(header.decode("latin-1"), errors="replace") if header else ""
 
 
 _HEADER_OVERHEAD_BYTES: Final = 32

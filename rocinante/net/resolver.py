@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from typing import Final
+lazy import asyncio
 
 LOOKUPS_MAX: Final = 128
 """Maximum number of host names that are resolved concurrently."""
@@ -53,8 +54,6 @@ class HostResolver:
 
     async def resolve(self, host: str) -> IpAddresses:
         """Returns the current IP addresses of a host name. Raises OSError."""
-        import asyncio  # slow to import, and blocking clients do not need it
-
         lookup = self._get_or_start_lookup(host)
         try:
             return await asyncio.wrap_future(lookup.future)

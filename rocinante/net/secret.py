@@ -17,10 +17,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar, Final
 
+lazy from cryptography.hazmat.primitives.serialization import Encoding
+
 from rocinante.errors import ConfigError
 from rocinante.net.certificates import check_pem_complete, read_certificates
 from rocinante.net.tls import TlsFileContents, TlsFiles
 from rocinante.net.tokens import ANONYMOUS, generate_token, read_private_file
+lazy from rocinante.net import ca
 
 SECRET_SUFFIX: Final = ".secret"
 """Replaces the suffix of the cluster YAML in the default path of its secret."""
@@ -30,8 +33,6 @@ _HEADER: Final = "# The secret of a Rocinante cluster. It grants full access, so
 
 def create_secret(*, allows_anonymous: bool = False) -> str:
     """Returns the content of a new secret file."""
-    from rocinante.net import ca
-
     authority = ca.generate_ca(f"Rocinante CA {secrets.token_hex(4)}")
     tokens = [generate_token(), *([ANONYMOUS] if allows_anonymous else [])]
     return (
@@ -54,10 +55,6 @@ class SecretTlsFiles(TlsFiles):
 
     def read_contents(self) -> TlsFileContents:
         """Reads the CAs and issues a new certificate. Raises ConfigError."""
-        from cryptography.hazmat.primitives.serialization import Encoding
-
-        from rocinante.net import ca
-
         path = self.authority
         assert isinstance(path, Path)
         content = read_private_file(path).encode()

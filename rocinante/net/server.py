@@ -21,7 +21,8 @@ from rocinante.net.metadata import reason_metadata
 from rocinante.net.protocol_detect import AcceptPolicy, ProtocolDetector
 from rocinante.net.server_call import IncomingCall
 from rocinante.net.server_connection import FastMethods, FastPathConnection, ServerConnection
-from rocinante.net.tls import TlsManager, describe_tls_error, names_from_certificate
+from rocinante.net.tls import describe_tls_error, names_from_certificate
+from rocinante.net.tls_manager import TlsManager
 from rocinante.net.tls_mux import RelayEndpoint, TlsDetectingAcceptor, start_relay
 from rocinante.net.transport import GrpcProtocol
 

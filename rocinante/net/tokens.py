@@ -19,7 +19,6 @@ import secrets
 import stat
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -48,7 +47,7 @@ _TOKEN_FORMAT: Final = (
 )
 _AUTHORITY_START: Final = ".MII"
 """The start of a CA in a token, because every DER certificate begins with `MII` in base64."""
-_PEM_BLOCK: Final = re.compile(r"-----BEGIN [A-Z ]+-----[^-]*-----END [A-Z ]+-----")
+_PEM_BLOCK: Final = r"-----BEGIN [A-Z ]+-----[^-]*-----END [A-Z ]+-----"
 _DER_HEADER_BYTES: Final = 4
 
 
@@ -91,8 +90,7 @@ def _decode_authority(text: str) -> bytes:
     raise InvalidArgument("token", "its CA certificate is truncated or damaged: copy the whole token as one line")
 
 
-@dataclass(frozen=True, slots=True)
-class TokenSet:
+class TokenSet(NamedTuple):
     """The tokens that a node accepts, and the one that it presents to peers.
 
     The default admits every caller, which is the behavior without a token file."""
@@ -132,7 +130,7 @@ def _parse_token_file(path: Path, text: str) -> list[TokenParts]:
     """Returns the entries of a token file, and skips the PEM blocks of a secret. Raises ConfigError."""
     entries: dict[str, TokenParts] = {}
     problems = []
-    lines = _PEM_BLOCK.sub(lambda block: "\n" * block[0].count("\n"), text).splitlines()
+    lines = re.sub(_PEM_BLOCK, lambda block: "\n" * block[0].count("\n"), text).splitlines()
     for line_number, line in enumerate(map(str.strip, lines), 1):
         if not line or line.startswith("#"):
             continue

@@ -20,10 +20,11 @@ from rocinante.formats.datacenter_links import LinkActionResult as LinkActionRes
 from rocinante.formats.datacenter_links import LinkState as LinkState
 from rocinante.formats.datacenter_links import LinkView as LinkView
 from rocinante.formats.evacuation import MoveRequest, TrafficMove
+from rocinante.formats.events import ClusterEvent as ClusterEvent
+from rocinante.formats.events import Incident as Incident
 from rocinante.formats.failover import FailoverStatus
-from rocinante.formats.health import ClusterEvent as ClusterEvent
-from rocinante.formats.health import HealthLevel, HealthSummary, MetricSeries, TrafficAnomalyReport, TrafficSummary
-from rocinante.formats.health import Incident as Incident
+from rocinante.formats.health import HealthLevel, HealthSummary, MetricSeries
+from rocinante.formats.traffic import TrafficAnomalyReport, TrafficSummary
 from rocinante.identity import format_endpoint, normalize_address, server_id
 from rocinante.pb.v1.cluster_pb2 import HeldAddresses, TellAgentRequest
 from rocinante.state.command import CommandKind, SessionCommand

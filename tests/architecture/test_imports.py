@@ -18,8 +18,8 @@ pytestmark = pytest.mark.slow
 
 COMMON = {
     "backoff", "enums", "errors", "files", "formats", "gc_tuning", "identity", "limits", "log_queue", "net.resolver",
-    "net.ca", "net.certificates", "net.secret", "net.tls", "net.tokens", "pb", "error_fragments", "runtime_env",
-    "compiled", "version",
+    "net.ca", "net.certificates", "net.secret", "net.tls", "net.tls_manager", "net.tokens", "pb", "error_fragments",
+    "runtime_env", "compiled", "preload", "version",
 }  # fmt: skip
 """Layers that every layer may import, except those in SELF_CONTAINED."""
 
@@ -189,7 +189,7 @@ def test_layering_exceptions_are_all_used() -> None:
 
 
 def test_modules_have_no_runtime_import_cycle() -> None:
-    """Imports inside functions count. Imports under `if TYPE_CHECKING:` do not."""
+    """Lazy imports count. Imports under `if TYPE_CHECKING:` do not."""
     modules = {source.module for source in package_sources()}
     graph = {
         source.module: {
@@ -275,10 +275,8 @@ def test_third_party_imports_are_declared() -> None:
     """The package may import only its dependencies. Tests may also import those of the dependency groups."""
     problems = find_undeclared_imports(package_sources(), declared_dependencies())
     assert not problems, f"not in pyproject.toml's dependencies: {problems}"
-    problems = find_undeclared_imports(
-        sources_of_tests(), declared_dependencies("build", "dev", "docs", "fuzz", "mutate")
-    )
-    assert not problems, f"not in pyproject.toml's dependency groups build, dev, docs, fuzz and mutate: {problems}"
+    problems = find_undeclared_imports(sources_of_tests(), declared_dependencies("build", "dev", "docs", "mutate"))
+    assert not problems, f"not in pyproject.toml's dependency groups build, dev, docs and mutate: {problems}"
 
 
 def test_declared_dependencies_are_imported() -> None:

@@ -3,7 +3,8 @@
 from pathlib import Path
 
 from rocinante.net.ca import create_ca, issue_certificate
-from rocinante.net.tls import TlsFiles, TlsManager
+from rocinante.net.tls import TlsFiles
+from rocinante.net.tls_manager import TlsManager
 
 
 class CertificateAuthority:

@@ -27,7 +27,8 @@ from rocinante.agents.write_monitor import WriteMonitor
 from rocinante.client import Client
 from rocinante.client.rate_limits import RateLimitClient
 from rocinante.errors import ConfigError, RocinanteError
-from rocinante.net.tls import TlsFiles, TlsManager
+from rocinante.net.tls import TlsFiles
+from rocinante.net.tls_manager import TlsManager
 
 log = logging.getLogger(__name__)
 _THREAD_SWITCH_INTERVAL_S = 0.0002

@@ -28,7 +28,7 @@ from rocinante.net.http1 import JSON_CONTENT_TYPE, METRICS_CONTENT_TYPE, HttpRep
 from rocinante.net.protocol_detect import ProtocolDetector
 from rocinante.net.server import AsyncGrpcServer
 from rocinante.net.server_call import IncomingCall
-from rocinante.net.tls import TlsManager
+from rocinante.net.tls_manager import TlsManager
 from rocinante.pb.envoy import ratelimit_pb2 as pb
 from rocinante.ratelimit.redaction import is_secret_name
 

@@ -2,7 +2,7 @@
 subcommands query the running agent."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -22,10 +22,9 @@ from rocinante.cli.agent.control import (
 from rocinante.cli.common import format_examples, get_settings
 from rocinante.cli.help import option
 from rocinante.cli.services_file import DEFAULT_SERVICES_FILE, ServicesOption
-from rocinante.gc_tuning import permanent_allocations
-
-if TYPE_CHECKING:
-    from rocinante.agents.affinity.agent import AffinityAgentOptions
+lazy from rocinante.agents.affinity.agent import AffinityAgent, AffinityAgentOptions
+lazy from rocinante.agents.control_server import require_socket_directories
+lazy from rocinante.cli.agent.run import AgentRunner
 
 app = typer.Typer(
     cls=AgentCommandGroup,
@@ -116,10 +115,6 @@ def affinity(
     addresses = tuple(listen or [constants.DEFAULT_LISTEN_ADDRESS])
     state_dir = ctx.with_resource(claim_state_directory(state_dir, addresses))
     require_state_directory(state_dir, uses_last_valid=use_last_valid)
-    # Imported here because these modules are slow to load, and the subcommands only query a running agent.
-    with permanent_allocations():
-        from rocinante.agents.affinity.agent import AffinityAgentOptions
-
     cluster_wait_s = get_settings(ctx).timeout_s or CLUSTER_WAIT_S
     options = AffinityAgentOptions(services, addresses, wait, cluster_wait_s, state_dir, routes_dir, use_last_valid)
     _run_agent(ctx, options, control, metrics, quiet=quiet)
@@ -128,10 +123,6 @@ def affinity(
 def _run_agent(
     ctx: typer.Context, options: AffinityAgentOptions, control: Path | None, metrics: str, *, quiet: bool
 ) -> None:
-    from rocinante.agents.affinity.agent import AffinityAgent
-    from rocinante.agents.control_server import require_socket_directories
-    from rocinante.cli.agent.run import AgentRunner
-
     settings = get_settings(ctx)
     state_dir = options.state_directory
     with AgentRunner(

@@ -4,6 +4,7 @@ This module defines `list`, `check-backends` and `sniff`. The other agents have 
 
 from pathlib import Path
 from typing import Annotated
+lazy import asyncio
 
 import typer
 
@@ -14,6 +15,9 @@ from rocinante.cli.agent.listing import print_agents
 from rocinante.cli.common import OfflineCliCommand, get_settings, print_result, subcommand
 from rocinante.cli.help import CliGroup, argument, auto_named_option, option
 from rocinante.errors import EXIT_CONDITION
+lazy from rocinante.agents.services.backend_survey import survey_services
+lazy from rocinante.agents.services.config import load_services
+lazy from rocinante.cli.agent import sniff_run
 
 app = typer.Typer(
     cls=CliGroup,
@@ -56,11 +60,6 @@ def check_backends(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
     that port is tested too: with a TCP connection, or with an empty datagram that the host must not refuse.
 
     JSON output: `{services: [{name, protocol, listen, reachable, failed}]}`."""
-    import asyncio
-
-    from rocinante.agents.services.backend_survey import survey_services
-    from rocinante.agents.services.config import load_services
-
     surveys = asyncio.run(survey_services(load_services(file).values()))
     services = []
     lines = []
@@ -158,8 +157,6 @@ def run_sniffer(
     Flows from a file get new deadlines, as if their last packets had just arrived. The statistics count dropped packets
     (the kernel's buffer was full), malformed packets, other packets (neither TCP nor UDP, such as GRE), and evicted
     flows (above --max-flows)."""
-    from rocinante.cli.agent import sniff_run
-
     options = sniff_run.SniffArguments(
         interface or [], pcap, filter_, follow, idle, snaplen, flush_ms, refresh_ms, max_flows, zone, include_own, quiet
     )

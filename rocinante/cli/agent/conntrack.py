@@ -29,6 +29,12 @@ from rocinante.cli.help import argument, option
 from rocinante.cli.output import print_error
 from rocinante.cli.param_types import duration_parser, parse_ports
 from rocinante.errors import InvalidArgument
+from rocinante.preload import preload_modules
+lazy from rocinante.agents.balancer.config import load_balanced_services
+lazy from rocinante.agents.conntrack.agent import ConntrackOptions
+lazy from rocinante.agents.gateway.announcer import announce_routes
+lazy from rocinante.agents.gateway.data_plane import explain_unsupported
+lazy from rocinante.cli.agent import conntrack_run
 
 app = typer.Typer(
     cls=AgentCommandGroup,
@@ -156,9 +162,6 @@ def conntrack(
     reloads a changed file. Its rules remain when it stops. Without this option, it changes no rule."""
     if ctx.invoked_subcommand is not None:
         return
-    from rocinante.agents.conntrack.agent import ConntrackOptions
-    from rocinante.cli.agent import conntrack_run
-
     include_filters = {"address": address or (), "port": _flatten_ports(port), "protocol": protocol or (), "zone": zone}
     scope = conntrack_run.build_replication_scope(
         virtual_address or [], include_filters, exclude or [], _flatten_ports(exclude_port), group
@@ -197,9 +200,6 @@ def check_services(ctx: typer.Context, file: Annotated[Path, argument("FILE", "T
     """Validate a file for --services, and list its TCP and UDP services. Exit with status 0 if a gateway can serve
     them, or print one line per error and exit with status 2. `rocinante proxy check --help` lists the
     settings."""
-    from rocinante.agents.balancer.config import load_balanced_services
-    from rocinante.agents.gateway.data_plane import explain_unsupported
-
     names = list(load_balanced_services(file, explain_unsupported))
     print_result(ctx, {"valid": True, "services": names}, f"valid; TCP and UDP services: {', '.join(names) or 'none'}")
 
@@ -215,8 +215,7 @@ def announce(
     VRRP standby. The other gateways' return addresses have 3. Without the others' flows, as after a boot or while the
     agent has been stopped for 20 s, the listen addresses have 4, and the others' return addresses are withdrawn. The
     command runs until it is stopped, and the routes then remain. Requires root and iproute2."""
-    from rocinante.agents.gateway.announcer import announce_routes
-
+    preload_modules([__name__])
     try:
         announce_routes(control or default_socket_path("conntrack"), table, print_error)
     except AgentError as error:

@@ -25,6 +25,13 @@ from rocinante.cli.help import option
 from rocinante.cli.param_types import duration_parser
 from rocinante.errors import InvalidArgument
 from rocinante.limits import FORGET_AFTER_S_MAX
+lazy from rocinante.agents.haproxy.agent import HaproxyAgent, HaproxyAgentOptions
+lazy from rocinante.agents.haproxy.agent_check import AgentCheckServer
+lazy from rocinante.agents.haproxy.cluster import ClientStickTableCluster
+lazy from rocinante.agents.haproxy.service_responder import DrainOptions
+lazy from rocinante.agents.state_file import JsonStateFile
+lazy from rocinante.backends.settings import RemoteProxy
+lazy from rocinante.cli.agent.run import AgentRunner
 
 app = typer.Typer(
     cls=AgentCommandGroup,
@@ -109,15 +116,6 @@ def haproxy(
     access token and the cluster configuration."""
     if ctx.invoked_subcommand is not None:
         return
-    # Imported here because these modules are slow to load, and the subcommands only query a running agent.
-    from rocinante.agents.haproxy.agent import HaproxyAgent, HaproxyAgentOptions
-    from rocinante.agents.haproxy.agent_check import AgentCheckServer
-    from rocinante.agents.haproxy.cluster import ClientStickTableCluster
-    from rocinante.agents.haproxy.service_responder import DrainOptions
-    from rocinante.agents.state_file import JsonStateFile
-    from rocinante.backends.settings import RemoteProxy
-    from rocinante.cli.agent.run import AgentRunner
-
     if remote_proxy.lower() not in list(RemoteProxy):
         raise typer.BadParameter("--remote-proxy must be wait or warn")
     if listen == DEFAULT_LISTEN_ADDRESS:

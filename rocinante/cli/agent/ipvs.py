@@ -30,6 +30,25 @@ from rocinante.cli.help import option
 from rocinante.cli.output import print_error
 from rocinante.cli.services_file import DEFAULT_SERVICES_FILE, ServicesOption
 from rocinante.errors import InvalidArgument
+from rocinante.preload import preload_modules
+lazy from rocinante.agents.balancer.agent import BalancingAgent
+lazy from rocinante.agents.balancer.config import load_balanced_services
+lazy from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
+lazy from rocinante.agents.ipvs.agent import DirectorGroupCluster, IpvsAgent
+lazy from rocinante.agents.ipvs.data_plane import IpvsDataPlane
+lazy from rocinante.agents.ipvs.host import DirectorHost
+lazy from rocinante.agents.ipvs.host_setup import guard_rules, set_up_director
+lazy from rocinante.agents.ipvs.keepalived_config import render_config
+lazy from rocinante.agents.ipvs.kernel_state import IpvsKernel
+lazy from rocinante.agents.ipvs.server_plan import explain_unsupported
+lazy from rocinante.agents.ipvs.services import BalancerLink
+lazy from rocinante.agents.ipvs.traffic_meter import IpvsTrafficMeter
+lazy from rocinante.agents.runner import Agent
+lazy from rocinante.backends.records import IPVS_AGENT
+lazy from rocinante.cli.agent.groups import check_zone_collision, format_location
+lazy from rocinante.cli.agent.run import AgentRunner
+lazy from rocinante.flows import FlowError
+lazy from rocinante.flows.key import zone_for_group
 
 app = typer.Typer(
     cls=AgentCommandGroup,
@@ -88,16 +107,6 @@ def ipvs(
     --wait`. keepalived applies its decisions, and needs the output of `config` for that."""
     if ctx.invoked_subcommand is not None:
         return
-    # Imported here because these modules are slow to load, and the subcommands only query a running agent.
-    from rocinante.agents.ipvs.agent import DirectorGroupCluster, IpvsAgent
-    from rocinante.agents.ipvs.kernel_state import IpvsKernel
-    from rocinante.agents.ipvs.services import BalancerLink
-    from rocinante.agents.runner import Agent
-    from rocinante.cli.agent.groups import check_zone_collision, format_location
-    from rocinante.cli.agent.run import AgentRunner
-    from rocinante.flows import FlowError
-    from rocinante.flows.key import zone_for_group
-
     try:
         zone = zone_for_group(group)
     except FlowError as error:
@@ -114,13 +123,6 @@ def ipvs(
         agent: Agent[DirectorGroupCluster]
         agent = IpvsAgent(runner.open_cluster_connection(), kernel, runner.report.print_line, link)
         if link is not None:
-            from rocinante.agents.balancer.agent import BalancingAgent
-            from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
-            from rocinante.agents.ipvs.data_plane import IpvsDataPlane
-            from rocinante.agents.ipvs.host import DirectorHost
-            from rocinante.agents.ipvs.traffic_meter import IpvsTrafficMeter
-            from rocinante.backends.records import IPVS_AGENT
-
             path, meter = Path(services), IpvsTrafficMeter(kernel)
             options = BalancerOptions(
                 path, IPVS_AGENT, location, state_dir, control=control, uses_last_valid=use_last_valid, meter=meter
@@ -143,9 +145,6 @@ def set_up(ctx: typer.Context, user: UserOption = SERVICE_USER, services: Follow
 
     Requires root, ipvsadm and nft. The changes last until the next boot. rocinante-ipvs.service runs this command
     whenever it starts. With --services, it also sets expire_nodest_conn=1 and expire_quiescent_template=0."""
-    from rocinante.agents.ipvs.host_setup import set_up_director
-    from rocinante.agents.ipvs.kernel_state import IpvsKernel
-
     try:
         steps = list(set_up_director(IpvsKernel(), user, has_services=bool(services)))
     except AgentError as error:
@@ -159,9 +158,7 @@ def guard(user: UserOption = SERVICE_USER) -> None:
 
     Requires root and nft, and runs until it is stopped. rocinante-ipvs.service starts it as
     rocinante-ipvs-guard.service."""
-    from rocinante.agents.ipvs.host_setup import guard_rules
-    from rocinante.agents.ipvs.kernel_state import IpvsKernel
-
+    preload_modules([__name__])
     try:
         for line in guard_rules(IpvsKernel(), user):
             print_error(line)
@@ -186,10 +183,6 @@ def print_keepalived_config(
 
     Include the output in keepalived.conf. Generate it again and reload keepalived after you add or remove a service, a
     listen address or a backend, or change a ttl. Weights, drains and health need no reload."""
-    from rocinante.agents.balancer.config import load_balanced_services
-    from rocinante.agents.ipvs.keepalived_config import render_config
-    from rocinante.agents.ipvs.server_plan import explain_unsupported
-
     text = render_config(load_balanced_services(services, explain_unsupported).values(), state_dir, method)
     print_result(ctx, {"config": text}, text.splitlines())
 

@@ -2,7 +2,7 @@
 subcommands query the running agent or validate its files."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -32,9 +32,12 @@ from rocinante.cli.common import (
 )
 from rocinante.cli.help import argument, option
 from rocinante.errors import InvalidArgument
-
-if TYPE_CHECKING:
-    from rocinante.net.tls import TlsFiles
+lazy from rocinante.agents.control_server import require_socket_directories
+lazy from rocinante.agents.ratelimit.agent import RatelimitAgent, RatelimitAgentOptions
+lazy from rocinante.agents.ratelimit.config import load_rules
+lazy from rocinante.agents.ratelimit.metrics import format_limit_count
+lazy from rocinante.cli.agent.run import AgentRunner
+lazy from rocinante.net.tls import TlsFiles
 
 app = typer.Typer(
     cls=AgentCommandGroup,
@@ -124,12 +127,6 @@ def ratelimit(
     remaining quota, as in the IETF drafts up to 06. A rejection also has Retry-After."""
     if ctx.invoked_subcommand is not None:
         return
-    # Imported here because these modules are slow to load, and the subcommands only query a running agent.
-    from rocinante.agents.control_server import require_socket_directories
-    from rocinante.agents.ratelimit.agent import RatelimitAgent, RatelimitAgentOptions
-    from rocinante.agents.ratelimit.metrics import format_limit_count
-    from rocinante.cli.agent.run import AgentRunner
-
     files = tuple(limits or [DEFAULT_LIMITS_FILE])
     addresses = tuple(dict.fromkeys(listen or [DEFAULT_LISTEN_ADDRESS]))
     cli_settings = get_settings(ctx)
@@ -166,8 +163,6 @@ def ratelimit(
 def _build_tls_files(certificate: Path | None, key: Path | None, authority: Path | None) -> TlsFiles | None:
     """Returns the TLS files for the listener, or None without TLS. Raises InvalidArgument with the name of the invalid
     option."""
-    from rocinante.net.tls import TlsFiles
-
     if (certificate is None) != (key is None):
         raise InvalidArgument(
             "--tls-key" if key is None else "--tls-cert",
@@ -206,9 +201,6 @@ def check_limits(ctx: typer.Context, files: FilesArgument) -> None:
     `share_threshold`: all values that match the `*` count together.
 
     `detailed_metric`, `value_to_metric`: exports metrics for each value."""
-    from rocinante.agents.ratelimit.config import load_rules
-    from rocinante.agents.ratelimit.metrics import format_limit_count
-
     rules = load_rules(files)
     domains = sorted(name.decode(errors="backslashreplace") for name in rules.domains)
     document = {"valid": True, "limits": rules.count, "domains": domains}

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import FrameType
-from typing import Self
+from typing import Final, Self
 from weakref import WeakSet
 
 from rocinante.agents.errors import AgentError
@@ -22,7 +22,6 @@ from rocinante.agents.progress import ProgressPrinter
 from rocinante.agents.runner import Agent, AgentDriver
 from rocinante.agents.saved_members import SavedMembers
 from rocinante.cli.agent.control import report_agent_error
-from rocinante.cli.agent.preload import preload_modules
 from rocinante.cli.common import CliSettings
 from rocinante.cli.constants import SNIFF_WRITE_TIMEOUT_S
 from rocinante.cli.output import print_json
@@ -32,6 +31,10 @@ from rocinante.gc_tuning import freeze_existing_objects
 from rocinante.log_queue import queued_output
 from rocinante.net.tls import create_client_context, resolve_client_tls_files
 from rocinante.net.tokens import resolve_client_token
+from rocinante.preload import preload_modules
+
+_SHARED_MODULES: Final = ("rocinante.cli.common", "rocinante.cli.credentials")
+"""The modules of the command line that every agent uses for a reload."""
 
 
 class AgentRunner[Cluster]:
@@ -74,7 +77,7 @@ class AgentRunner[Cluster]:
 
     def __enter__(self) -> Self:
         self._previous_handler = signal.signal(signal.SIGHUP, self._handle_sighup)
-        preload_modules()
+        preload_modules((*_SHARED_MODULES, f"rocinante.cli.agent.{self._kind}"))
         self._output.enter_context(queued_output("stderr"))
         self.report.redirect(sys.stderr)
         return self

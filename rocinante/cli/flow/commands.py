@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterator
 from enum import StrEnum
 from itertools import islice
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -34,10 +34,9 @@ from rocinante.cli.output import OutputTable, print_json
 from rocinante.cli.param_types import duration_parser, integer_parser, parse_nonempty, resolve_service_port
 from rocinante.errors import NotFound
 from rocinante.flows.session import describe_flow
-
-if TYPE_CHECKING:
-    from rocinante.client import FlowEntry
-
+lazy from rocinante.cli.flow.top import FlowRateMonitor, show_top_flows_live, show_top_flows_once
+lazy from rocinante.client import FlowEntry
+lazy from rocinante.client.flow_messages import entry_to_json
 
 app = typer.Typer(
     cls=ClusterCliGroup, help="Put, get, list, watch, rank and delete flows, and cut connections.", no_args_is_help=True
@@ -339,8 +338,6 @@ def show_top(
     a terminal, the command watches for one interval and prints once.
 
     JSON output: a list, busiest first, with `bytes_per_second`, `packets_per_second` and the fields of `flow list`."""
-    from rocinante.cli.flow.top import FlowRateMonitor, show_top_flows_live, show_top_flows_once
-
     query = options.get_flow_query(ctx)
     with get_settings(ctx).connect() as client:
         rates = FlowRateMonitor(
@@ -446,8 +443,6 @@ def cut_connections(
 
 
 def _print_flows(ctx: typer.Context, flows: Iterator[FlowEntry], *, ids: bool = False, lines: bool = False) -> None:
-    from rocinante.client.flow_messages import entry_to_json
-
     if lines:
         for entry in flows:
             print_json(entry_to_json(entry), line=True)

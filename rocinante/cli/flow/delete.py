@@ -6,7 +6,7 @@ from collections import Counter
 from contextlib import suppress
 from itertools import islice
 from shlex import quote
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import typer
 
@@ -15,11 +15,9 @@ from rocinante.cli.output import print_error
 from rocinante.errors import EXIT_FAILED, PermissionDenied, RocinanteError
 from rocinante.formats.datacenter_links import LinkState
 from rocinante.limits import FLOW_GET_KEYS_MAX
-
-if TYPE_CHECKING:
-    from rocinante.cli.flow.query import FlowQuery
-    from rocinante.client import Client, CutFlowsResult, DeleteFlowsResult, DeleteProgress
-    from rocinante.flows import FlowTuple
+lazy from rocinante.cli.flow.query import FlowQuery
+lazy from rocinante.client import Client, CutFlowsResult, DeleteFlowsResult, DeleteProgress
+lazy from rocinante.flows import FlowTuple
 
 _ORIGIN_SAMPLE_FLOWS: Final = 1_000
 """Number of remaining flows to sample in order to find origins that are not linked datacenters."""

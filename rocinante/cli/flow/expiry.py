@@ -4,14 +4,12 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rocinante.errors import RocinanteError
 from rocinante.formats.duration import format_duration
-
-if TYPE_CHECKING:
-    from rocinante.client import Client
-    from rocinante.flows import FlowRecord
+lazy from rocinante.client import Client
+lazy from rocinante.flows import FlowRecord
 
 _SKEW_MS_MAX: Final = 2_000
 """If the cluster time is ahead of the local clock by more than this, clock skew is reported as the cause of the

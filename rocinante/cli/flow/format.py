@@ -2,25 +2,20 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from rocinante.cli.output import OutputTable, escape_unprintable
 from rocinante.client.flow_messages import entry_to_json
-from rocinante.client.key_types import EventKind
-from rocinante.client.types import FlowEntry
-from rocinante.flows import FlowError, TcpState, format_address, format_endpoint, unpack_key
+from rocinante.client.key_events import EventKind
+from rocinante.client.types import FlowCount, FlowEntry
+from rocinante.flows import FlowError, FlowRecord, TcpState, format_address, format_endpoint, unpack_key
 from rocinante.flows.extensions import is_cut
 from rocinante.flows.key import unmap_key
 from rocinante.flows.session import describe_flow, label_flow, label_session
 from rocinante.flows.timeouts import NO_DEADLINE
 from rocinante.formats.duration import format_duration
 from rocinante.formats.flow_json import COUNTER_FIELDS, count_to_json
-
-if TYPE_CHECKING:
-    from rocinante.client import FlowChange, FlowCounts, FlowEntry
-    from rocinante.client.types import FlowCount
-    from rocinante.flows import FlowRecord
-
+lazy from rocinante.client import FlowChange, FlowCounts
 
 FLOW_COLUMNS: Final = (
     "PROTO SOURCE DESTINATION STATE BACKEND PACKETS BYTES UPDATED EXPIRES ORIGIN".split()  # noqa: SIM905  # mirrors the printed header

@@ -17,7 +17,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import IO, Any, Final
 
 import typer
 
@@ -28,11 +28,11 @@ from rocinante.cli.flow.options import option_for_field
 from rocinante.cli.output import exit_on_sigterm, print_error, progress_bar
 from rocinante.errors import EXIT_FAILED, InvalidArgument, OutcomeUnknown
 from rocinante.limits import FLOW_LIST_RECORDS_MAX, MIB
-
-if TYPE_CHECKING:
-    from rocinante.client import FlowWriter, PutFlowsResult
-    from rocinante.flows import FlowRecord
-
+lazy from rocinante.client import FlowWriter, PutFlowsResult
+lazy from rocinante.client.replication_wait import validate_until_argument
+lazy from rocinante.flows import FlowRecord
+lazy from rocinante.flows.key import BACKEND_NAME_HINT
+lazy from rocinante.formats.flow_json import record_from_json
 
 _VALUE_CHARS_MAX: Final = 64 * MIB
 """Maximum length of one JSON value, except for a multi-line list of flows. A response with FLOW_LIST_RECORDS_MAX flows
@@ -70,9 +70,6 @@ def _get_file_size(source: IO[bytes]) -> int:
 
 def build_record(option_fields: dict[str, Any], now_ms: int) -> FlowRecord:
     """Builds a flow record from option values in their JSON representation. Raises BadParameter or InvalidArgument."""
-    from rocinante.flows.key import BACKEND_NAME_HINT
-    from rocinante.formats.flow_json import record_from_json
-
     if "source" not in option_fields:
         raise typer.BadParameter(
             "specify a flow with --protocol, --source and --destination, or specify FILE (- for standard input)"
@@ -88,8 +85,6 @@ def build_record(option_fields: dict[str, Any], now_ms: int) -> FlowRecord:
 def read_records(source: IO[bytes], name: str, option_fields: dict[str, Any], now_ms: int) -> Iterator[FlowRecord]:
     """Yields the flow records in a file. `option_fields` supplies defaults in their JSON representation. Raises
     InvalidArgument or OSError."""
-    from rocinante.formats.flow_json import record_from_json
-
     for location, flow in parse_flows(source, name, now_ms):
         yield record_from_json(_apply_options(flow, option_fields), location, now_ms)
 
@@ -115,8 +110,6 @@ def write_flows_from_file(
 ) -> None:
     """Writes the flows in a file to the cluster and prints their count, even if the command is interrupted or fails
     partway."""
-    from rocinante.client.replication_wait import validate_until_argument
-
     validate_until_argument(until)
     written = 0
     with open_input(file) as (source, name, size), get_settings(ctx).connect() as client, exit_on_sigterm():

@@ -4,7 +4,7 @@ import re
 import sys
 from collections.abc import Callable, Sequence
 from inspect import signature
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -14,11 +14,11 @@ from rocinante.cli.output import print_error
 from rocinante.cli.param_types import duration_parser, integer_parser, parse_nonempty, parse_ports, resolve_service_port
 from rocinante.errors import InvalidArgument
 from rocinante.identity import is_ip
-
-if TYPE_CHECKING:
-    from rocinante.cli.flow.query import EndpointFilter, FlowQuery
-    from rocinante.flows import FlowTuple
-
+lazy from rocinante.cli.flow.query import EndpointFilter, FlowQuery
+lazy from rocinante.client import FlowSelection
+lazy from rocinante.flows import FlowError, FlowFilter, FlowTuple, TcpState, service_address, session_flow
+lazy from rocinante.flows.key import zone_for_group
+lazy from rocinante.flows.timeouts import NO_DEADLINE
 
 _TTL_S_MAX: Final = 100 * 366 * 86_400.0
 _PROTOCOL_PATTERN: Final = re.compile(r"[a-z][a-z0-9-]{,15}|[0-9]{1,3}", re.IGNORECASE)
@@ -54,9 +54,6 @@ def _parse_zone(text: str) -> int:
     """Parses a conntrack zone, given as a number or as the name of a gateway group (each group has its own zone)."""
     if not text[:1].isalpha():
         return _parse_zone_number(text)
-    from rocinante.flows import FlowError
-    from rocinante.flows.key import zone_for_group
-
     try:
         return zone_for_group(text)
     except FlowError as error:
@@ -109,8 +106,6 @@ ProtocolFilterOption = Annotated[
 
 def _complete_tcp_states(incomplete: str) -> list[str]:
     """Returns shell completions for a TCP state, including the last item of a comma-separated list."""
-    from rocinante.flows import TcpState
-
     completed, comma, last = incomplete.rpartition(",")
     return [f"{completed}{comma}{state.name}" for state in TcpState if state.name.startswith(last.upper())]
 
@@ -216,8 +211,6 @@ def collect_record_fields(
     now_ms: int, ttl_s: float | None, forever: bool, reply: tuple[str | None, str | None], **fields: Any
 ) -> dict[str, Any]:
     """Returns the flow fields set by the options, in their JSON representation. Raises BadParameter."""
-    from rocinante.flows.timeouts import NO_DEADLINE
-
     if forever and ttl_s is not None:
         raise typer.BadParameter("--ttl and --forever are mutually exclusive")
     if reply.count(None) == 1:
@@ -242,8 +235,6 @@ def _join_flow_arguments(ids: list[str]) -> list[str]:
 def parse_session_arguments(words: Sequence[str], zone: int | None) -> FlowTuple | None:
     """Returns the flow for the arguments `session SERVICE KEY`, or None if they do not name a session. Raises
     BadParameter or FlowError."""
-    from rocinante.flows import session_flow
-
     if len(words) == 1 and words[0].startswith("session "):
         words = words[0].split(maxsplit=2)
     if not words or words[0] != "session":
@@ -259,8 +250,6 @@ def parse_flow_arguments(
 ) -> list[str | FlowTuple]:
     """Returns the flows specified on the command line by ID, by tuple, or both. Raises BadParameter if there are
     none."""
-    from rocinante.flows import FlowError, FlowTuple
-
     session = parse_session_arguments(ids or (), zone)
     flows: list[str | FlowTuple] = [session] if session else [*_join_flow_arguments(ids or [])]
     tuple_parts = (protocol, source, destination)
@@ -356,10 +345,6 @@ def get_flow_query(ctx: typer.Context) -> FlowQuery:
 def build_flow_query(**conditions: Any) -> FlowQuery:
     """Builds a flow query from filter values, where `port` is the parsed value of `PortsOption`. Raises InvalidArgument
     with the name of the invalid option."""
-    from rocinante.cli.flow.query import FlowQuery
-    from rocinante.client import FlowSelection
-    from rocinante.flows import FlowError, FlowFilter, service_address
-
     addresses, sources, destinations = (
         _parse_endpoint_filters(name, conditions.pop(name, None)) for name in ("address", "source", "destination")
     )
@@ -392,9 +377,6 @@ def _split_commas(values: Sequence[str] | None) -> list[str]:
 
 
 def _parse_endpoint_filters(name: str, values: Sequence[str] | None) -> list[EndpointFilter]:
-    from rocinante.cli.flow.query import EndpointFilter
-    from rocinante.flows import FlowError
-
     try:
         return [EndpointFilter.parse(resolve_service_port(text), name) for text in _split_commas(values)]
     except FlowError as error:

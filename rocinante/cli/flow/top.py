@@ -27,16 +27,17 @@ from rocinante.cli.flow.format import CSV_COLUMNS, format_csv_row
 from rocinante.cli.flow.query import FlowQuery
 from rocinante.cli.output import OutputTable, format_scaled_number, print_json, print_table, refresh_until_interrupted
 from rocinante.client.flow_messages import entry_to_json
-from rocinante.client.key_types import EventKind
+from rocinante.client.key_events import EventKind
 from rocinante.client.types import FlowEntry
 from rocinante.errors import OutOfRange, RocinanteError
 from rocinante.flows import FlowTuple, format_endpoint, iter_pairs, unpack_record, validate_batch
 from rocinante.flows.layout import WIDE_BYTES
 from rocinante.flows.session import label_flow
+lazy from rocinante.client import Client, FlowChange
+lazy from rocinante.flows import BatchInfo
 
 if TYPE_CHECKING:
-    from rocinante.client import Client, FlowChange
-    from rocinante.flows import BatchInfo, FlowRecord
+    from rocinante.flows import FlowRecord
 
 TOP_COLUMNS: Final = ("BYTES/S", "PACKETS/S", "PROTO", "SOURCE", "DESTINATION", "STATE", "BACKEND", "ORIGIN")
 _TOP_NUMERIC_COLUMNS: Final = ("BYTES/S", "PACKETS/S")

@@ -4,7 +4,7 @@ results."""
 import time
 from collections.abc import Sequence
 from itertools import chain
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -19,9 +19,7 @@ from rocinante.client.flow_messages import entry_to_json, pack_flow_key
 from rocinante.errors import EXIT_CONDITION, EXIT_FAILED, InvalidArgument
 from rocinante.flows import FlowError, FlowTuple, format_endpoint, unpack_key
 from rocinante.limits import FLOW_UPDATE_RECORDS_MAX
-
-if TYPE_CHECKING:
-    from rocinante.client import FlowOutcome
+lazy from rocinante.client import FlowOutcome
 
 FlowsArgument = Annotated[
     list[str] | None,

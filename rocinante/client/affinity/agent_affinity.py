@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from ipaddress import ip_address
-from typing import TYPE_CHECKING
 
 from rocinante.client import constants
 from rocinante.client.affinity.affinity import BackendChooser, FlowAffinity
@@ -22,9 +21,7 @@ from rocinante.flows import Backend, FlowTuple
 from rocinante.flows.session import is_status_key
 from rocinante.pb.v1.flow_pb2 import GetFlowsRequest
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
-
-if TYPE_CHECKING:
-    from rocinante.client import Client
+lazy from rocinante.client import Client
 
 
 class AgentAffinity(FlowAffinity):

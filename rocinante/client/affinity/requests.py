@@ -16,8 +16,9 @@ from rocinante.client.affinity.table import AssignmentTable
 from rocinante.client.connection import Connection
 from rocinante.client.constants import AFFINITY_REQUEST_TIMEOUT_S
 from rocinante.client.flow_lookup import FlowLookupResult
-from rocinante.client.flow_messages import FLOW_DELETE, FLOW_GET, FLOW_UPDATE, FLOW_WAIT_APPLIED
+from rocinante.client.flow_messages import FLOW_DELETE, FLOW_GET, FLOW_UPDATE
 from rocinante.client.flow_write_stream import FlowWrite, FlowWriteStream
+from rocinante.client.replication_wait import FLOW_WAIT_APPLIED
 from rocinante.client.session import SessionTracker
 from rocinante.flows import Backend, FlowRecord, encode_batch
 from rocinante.pb.v1.flow_pb2 import (

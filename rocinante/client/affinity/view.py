@@ -13,10 +13,11 @@ from rocinante.client.affinity.mirror_saver import MirrorSaver
 from rocinante.client.affinity.reconciler import AssignmentReconciler, StreamHistory
 from rocinante.client.affinity.stored import StoredAssignment, parse_stored
 from rocinante.client.connection import Connection
-from rocinante.client.flow_messages import FLOW_WAIT_APPLIED, FlowSelection
-from rocinante.client.key_types import EventKind
+from rocinante.client.flow_messages import FlowSelection
+from rocinante.client.key_events import EventKind
 from rocinante.client.mirror.service_mirror import ServiceMirror
 from rocinante.client.mirror.table import MirrorTable
+from rocinante.client.replication_wait import FLOW_WAIT_APPLIED
 from rocinante.client.transport import ClientResponseStream
 from rocinante.client.types import FlowChange
 from rocinante.errors import OutOfRange, ResourceExhausted, RocinanteError

@@ -10,8 +10,11 @@ errors. Its coroutines never block the event loop. A canceled call stops immedia
 applied, but is applied at most once. Canceling a step of a watch or list iteration loses nothing: the next step returns
 the item."""
 
-from rocinante.client.aio.bridge import FlowWatch, KvWatch, StickWatch
-from rocinante.client.aio.client import BackendTracker, Client, FlowAffinity, FlowMirror, FlowWriter, KeyMirror, Txn
+from rocinante.client.aio.client import Client
+from rocinante.client.aio.kv import KeyMirror, KvWatch, Txn
+lazy from rocinante.client.aio.backends import BackendTracker
+lazy from rocinante.client.aio.flows import FlowAffinity, FlowMirror, FlowWatch, FlowWriter
+lazy from rocinante.client.aio.stick_tables import StickWatch
 
 __all__ = [
     "BackendTracker",

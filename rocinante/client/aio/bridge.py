@@ -14,9 +14,7 @@ from weakref import WeakKeyDictionary
 
 from greenlet import getcurrent, greenlet
 
-from rocinante.client import blocking_primitives, kv_watch, log_watch, stick_tables
-from rocinante.client.key_types import KvEvent
-from rocinante.client.types import FlowChange
+from rocinante.client import blocking_primitives
 
 
 class ClientGreenlet(greenlet):  # type: ignore[misc]  # it has no types
@@ -168,7 +166,7 @@ def wrap_property[T](client_property: Callable[[Any], T]) -> T:
 
 # --- paginated lists and watches
 
-_END_OF_ITERATION: Final = object()
+_END_OF_ITERATION = sentinel("_END_OF_ITERATION")
 
 
 class AsyncClientIterator[T](AsyncWrapper, AsyncIterator[T]):
@@ -197,7 +195,7 @@ class AsyncClientIterator[T](AsyncWrapper, AsyncIterator[T]):
         return item
 
 
-class _AsyncWatch[T](AsyncClientIterator[T]):
+class AsyncWatch[T](AsyncClientIterator[T]):
     """Base class for asynchronous watches. Closing the watch ends the iteration."""
 
     def close(self) -> None:
@@ -209,23 +207,3 @@ class _AsyncWatch[T](AsyncClientIterator[T]):
 
     async def __aexit__(self, *_error: object) -> None:
         self.close()
-
-
-class KvWatch(_AsyncWatch[KvEvent]):
-    """Asynchronous version of `rocinante.client.KvWatch`."""
-
-    next_revision = wrap_property(kv_watch.KvWatch.next_revision)
-
-
-class FlowWatch(_AsyncWatch[FlowChange]):
-    """Asynchronous version of `rocinante.client.FlowWatch`."""
-
-    index = wrap_property(log_watch.FlowWatch.index)
-    history = wrap_property(log_watch.FlowWatch.history)
-
-
-class StickWatch(_AsyncWatch[stick_tables.StickChange]):
-    """Asynchronous version of `rocinante.client.StickWatch`."""
-
-    index = wrap_property(stick_tables.StickWatch.index)
-    history = wrap_property(stick_tables.StickWatch.history)

@@ -1,7 +1,7 @@
 """`client.backends`: lists the application's backends, and drains, disables and enables them."""
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rocinante.client.backends.moves import move_traffic
 from rocinante.client.connection import Connection
@@ -13,10 +13,8 @@ from rocinante.formats.evacuation import MoveAction, TrafficMove
 from rocinante.formats.failover import FailoverStatus
 from rocinante.limits import DRAIN_DEADLINE_S_MAX
 from rocinante.pb.v1 import backend_pb2 as pb
-
-if TYPE_CHECKING:
-    from rocinante.client.backends.tracker import BackendTracker
-    from rocinante.flows import Backend
+lazy from rocinante.client.backends.tracker import BackendTracker
+lazy from rocinante.flows import Backend
 
 _LIST: Final = ClientMethod("/rocinante.v1.Backend/List", pb.ListBackendsRequest, pb.ListBackendsResponse)
 _FORGET: Final = ClientMethod("/rocinante.v1.Backend/Forget", pb.ForgetBalancersRequest, pb.ForgetBalancersResponse)
@@ -141,8 +139,6 @@ class CommonBackends:
 
         With `owner`, raises FailedPrecondition instead of replacing a state that was set with another owner, or with
         none. `deadline_s` disables a drained backend after that time; the same value again keeps the deadline."""
-        from rocinante.flows import Backend  # loads NumPy, which `list` does not need
-
         _reject_empty(service=service, owner=owner)
         if deadline_s is not None and not 0 < deadline_s <= DRAIN_DEADLINE_S_MAX:
             raise InvalidArgument("deadline_s", f"must be greater than 0 and at most {DRAIN_DEADLINE_S_MAX}")
@@ -169,6 +165,4 @@ class BackendClient(CommonBackends):
 
         With `counts_connections`, the process must wrap every connection to a backend in `BackendTracker.connection`,
         and drains wait for those connections."""
-        from rocinante.client.backends.tracker import BackendTracker
-
         return BackendTracker(self._connection, service, backends, counts_connections)

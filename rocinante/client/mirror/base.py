@@ -19,7 +19,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Final, Never, Self, cast
+from typing import Any, Final, Never, Self, cast
 
 from rocinante.backoff import Backoff
 from rocinante.client import atfork, constants
@@ -37,9 +37,7 @@ from rocinante.errors import (
     RocinanteError,
     Unavailable,
 )
-
-if TYPE_CHECKING:
-    from rocinante.client.mirror.shared_watch import WatchMember
+lazy from rocinante.client.mirror.shared_watch import WatchMember
 
 TRANSIENT_ERRORS: Final = (Unavailable, OutcomeUnknown, OutOfRange, NoneType)
 """Types of transient errors (including no error), for which callers should keep waiting."""

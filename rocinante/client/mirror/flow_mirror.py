@@ -31,7 +31,7 @@ from rocinante.client.flow_messages import (
     selected,
     selection_to_pb,
 )
-from rocinante.client.key_types import EventKind
+from rocinante.client.key_events import EventKind
 from rocinante.client.mirror.base import BaseMirror, get_write_position
 from rocinante.client.mirror.flow_stream import StreamingFlowMirror
 from rocinante.client.mirror.table import (

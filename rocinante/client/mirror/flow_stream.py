@@ -18,7 +18,7 @@ from rocinante.client.flow_messages import (
     FlowSelection,
     selection_to_pb,
 )
-from rocinante.client.key_types import EventKind
+from rocinante.client.key_events import EventKind
 from rocinante.client.log_watch import FLOW_INDEX_REQUEST, FLOW_LAG_PROBE
 from rocinante.client.mirror.base import StreamingMirror, UnavailableTable
 from rocinante.client.mirror.newest_records import NewestRecordFilter

@@ -19,22 +19,13 @@ from sortedcontainers import SortedDict
 from rocinante.client import atfork
 from rocinante.client.connection import Connection
 from rocinante.client.constants import KEY_OVERHEAD_BYTES
-from rocinante.client.flow_messages import FLOW_WAIT_APPLIED
-from rocinante.client.key_types import (
-    KV_RANGE,
-    UNBOUNDED_RANGE_END,
-    DeleteResult,
-    EventKind,
-    KeyValue,
-    KvEvent,
-    PutResult,
-    TxnResult,
-    prefix_end,
-    to_bytes,
-)
+from rocinante.client.key_events import EventKind, KvEvent
+from rocinante.client.key_types import KV_RANGE, UNBOUNDED_RANGE_END, KeyValue, prefix_end, to_bytes
+from rocinante.client.key_write_results import DeleteResult, PutResult, TxnResult
 from rocinante.client.kv_watch import KvReadApi, KvWatch
 from rocinante.client.lag_monitor import LagProbe
 from rocinante.client.mirror.base import StreamingMirror, get_write_position
+from rocinante.client.replication_wait import FLOW_WAIT_APPLIED
 from rocinante.errors import FailedPrecondition, InvalidArgument, OutOfRange
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2

@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rocinante.client.constants import FLOW_DICT_ENTRY_BYTES
-from rocinante.client.key_types import EventKind
+from rocinante.client.key_events import EventKind
 from rocinante.client.types import FlowChange, FlowEntry
 from rocinante.errors import InvalidArgument
 from rocinante.flows import (

@@ -14,17 +14,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rocinante import error_fragments
 from rocinante.net.tokens import ANONYMOUS, INVALID_TOKEN_MESSAGE, TokenSet, strip_authorities
 from rocinante.pb.etcd import auth_pb2
 from rocinante.server.auth.permissions import GrantedPermission, PermissionKind
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL, EtcdUserPermissions, KeyRanges, Principal
-
-if TYPE_CHECKING:
-    from rocinante.state.auth_store import AuthStore
-
+lazy from rocinante.state.auth_store import AuthStore
 
 _HASH_KEY: Final = b"rocinante access token"
 _HASH_BYTES: Final = 32

@@ -1,7 +1,7 @@
 """Holds a node's current access policy. The policy is replaced atomically, so any thread may read it."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from rocinante.errors import InvalidArgument, Unauthenticated
 from rocinante.net.tokens import TokenSet, TokenStore
@@ -9,9 +9,7 @@ from rocinante.server.auth.audit import AuditLog
 from rocinante.server.auth.permissions import RequiredPermission
 from rocinante.server.auth.policy import AccessFileEntry, AccessPolicy
 from rocinante.server.auth.principal import Principal
-
-if TYPE_CHECKING:
-    from rocinante.state.auth_store import AuthStore
+lazy from rocinante.state.auth_store import AuthStore
 
 
 class AuthStoreProvider(Protocol):

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from rocinante.config import ClusterConfig
-from rocinante.net.tls import TlsManager
+from rocinante.net.tls_manager import TlsManager
 from rocinante.server.auth.access_file import read_access_config
 from rocinante.server.auth.config_checks import check_transport, read_link_tokens
 from rocinante.server.auth.policy_store import PolicyStore

@@ -29,12 +29,13 @@ from rocinante.config.node_lock import is_local_address
 from rocinante.errors import EXIT_OK
 from rocinante.identity import format_endpoint, format_id, is_ip, is_loopback
 from rocinante.net.resolver import RESOLVER
-from rocinante.net.tls import TlsManager
+from rocinante.net.tls_manager import TlsManager
 from rocinante.net.tokens import bearer_header
 from rocinante.server.daemon.startup_probe import StartupProbeServer
 from rocinante.server.daemon.systemd import SystemdNotifier
 from rocinante.server.node import constants
 from rocinante.storage import DirectoryUnavailableError
+lazy from rocinante.net.http_client import ConnectFailed, send_request
 
 logger = logging.getLogger(__name__)
 
@@ -239,8 +240,6 @@ def _query_lineage(
     """Queries one peer for the ID that its cluster received when it was restored from a backup. Returns None if it does
     not respond or belongs to another cluster. In the latter case, the consensus layer rejects the peer later and
     reports the reason."""
-    from rocinante.net.http_client import ConnectFailed, send_request  # only a node without data needs httpx
-
     fetch_status = partial(
         send_request,
         "GET",

@@ -46,7 +46,8 @@ from rocinante.identity import format_id, is_loopback
 from rocinante.log_queue import queued_output
 from rocinante.net.listen import DESCRIPTOR_BUDGET, raise_open_file_limit
 from rocinante.net.protocol_detect import AcceptPolicy
-from rocinante.net.tls import TlsManager
+from rocinante.net.tls_manager import TlsManager
+from rocinante.preload import preload_modules
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
 from rocinante.server.auth.audit import LogFormatter
@@ -112,6 +113,7 @@ def run(
     journal = setup_logging(config.log.level)
     for warning in warnings:
         logger.warning("%s", warning)
+    preload_modules()
     raise_open_file_limit()
     if problem := DESCRIPTOR_BUDGET.limit_error:
         print(f"rocinante: {problem}", file=sys.stderr)

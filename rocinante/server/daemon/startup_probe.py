@@ -21,7 +21,7 @@ from rocinante.errors import Reason
 from rocinante.identity import is_loopback
 from rocinante.net.http1 import JSON_CONTENT_TYPE, HttpReply, HttpRequest, HttpServer
 from rocinante.net.listen import attach_protocol, create_listening_socket
-from rocinante.net.tls import TlsManager
+from rocinante.net.tls_manager import TlsManager
 from rocinante.net.tls_mux import TlsDetectingAcceptor
 from rocinante.server.api.rest.security import error_body, reason_headers
 from rocinante.server.node import constants

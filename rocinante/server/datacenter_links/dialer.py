@@ -16,7 +16,8 @@ from rocinante.net.client import CallFailed, GrpcClientProtocol
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.dial import DialFunction, describe_dial_error, dial, format_dial_error_clause
 from rocinante.net.keepalive import KeepaliveOptions
-from rocinante.net.tls import TlsFiles, TlsManager
+from rocinante.net.tls import TlsFiles
+from rocinante.net.tls_manager import TlsManager
 from rocinante.net.tokens import TokenStore, bearer_metadata, split_token
 from rocinante.pb.v1 import link_pb2 as pb
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from statistics import median
 from typing import Final, NamedTuple
 
-from rocinante.formats.health import GrowthContributor, TrafficAnomaly, TrafficAnomalyReport
+from rocinante.formats.traffic import GrowthContributor, TrafficAnomaly, TrafficAnomalyReport
 from rocinante.server.monitoring.top_talkers import COMPARED_GROUPS_MAX, SampledFlowCounter, TrafficSampler
 
 _CHECK_INTERVAL_S: Final = 60.0

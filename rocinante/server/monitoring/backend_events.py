@@ -14,7 +14,8 @@ from typing import Final, NamedTuple
 from rocinante.backends.records import BackendIntent, decode_enable_marker, decode_intent
 from rocinante.flows.value import unpack_variable_fields
 from rocinante.formats.backends import BackendState, describe_usage
-from rocinante.formats.health import BACKEND_STATE, ClusterEvent
+from rocinante.formats.events import ClusterEvent
+from rocinante.formats.health import BACKEND_STATE
 from rocinante.server.monitoring import constants
 from rocinante.tables.flow_rows import StoredFlow
 

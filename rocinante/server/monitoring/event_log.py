@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from rocinante.files import write_file_atomically
-from rocinante.formats.health import ClusterEvent, HealthLevel
+from rocinante.formats.events import ClusterEvent
+from rocinante.formats.health import HealthLevel
 from rocinante.server.monitoring import constants
 
 _DEDUPLICATION_WINDOW_MS: Final = 10_000

@@ -22,12 +22,12 @@ from rocinante.formats.health import (
     BACKEND_DOWN,
     BACKEND_GROWN,
     Alert,
-    GrowthContributor,
     HealthLevel,
     HealthSummary,
     metrics_by_name,
     sort_by_severity,
 )
+from rocinante.formats.traffic import GrowthContributor
 from rocinante.limits import LINK_SKEW_MS_MAX
 from rocinante.server.interfaces import NodeStatus, ObservedPeerStatus
 from rocinante.server.monitoring import constants

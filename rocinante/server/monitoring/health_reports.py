@@ -11,7 +11,8 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError, Message
 
 from rocinante.formats.dataclass_convert import dataclass_to_message, message_to_dataclass
-from rocinante.formats.health import Alert, ClusterEvent
+from rocinante.formats.events import ClusterEvent
+from rocinante.formats.health import Alert
 from rocinante.pb.v1 import monitoring_pb2 as pb
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.event_log import EMPTY_BATCH, EventBatch

@@ -7,7 +7,8 @@ from dataclasses import replace
 from typing import Final
 
 from rocinante import error_fragments
-from rocinante.formats.health import Alert, ClusterEvent, HealthLevel, Incident, IncidentEpisode, incident_from_event
+from rocinante.formats.events import ClusterEvent, Incident, IncidentEpisode, incident_from_event
+from rocinante.formats.health import Alert, HealthLevel
 from rocinante.server.monitoring import constants
 
 _DIGITS: Final = re.compile(r"\d+")

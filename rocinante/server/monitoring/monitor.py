@@ -18,20 +18,18 @@ from typing import Final
 from rocinante.files import write_file_atomically
 from rocinante.formats.agents import AgentState, AgentView
 from rocinante.formats.datacenter_links import LinkState, LinkView
+from rocinante.formats.events import ClusterEvent, Incident
 from rocinante.formats.health import (
     BACKEND_STATE,
     BUSIEST_BACKEND,
     SERVICE_ALERT_KINDS,
     Alert,
-    ClusterEvent,
     HealthLevel,
     HealthSummary,
-    Incident,
     MetricSeries,
-    TrafficAnomalyReport,
-    TrafficSummary,
     metrics_by_name,
 )
+from rocinante.formats.traffic import TrafficAnomalyReport, TrafficSummary
 from rocinante.limits import CLOCK_JUMP_MS
 from rocinante.runtime_env import SYSTEM_ENV, RuntimeEnv
 from rocinante.server.interfaces import NodeInterface, NodeStatus

@@ -19,7 +19,7 @@ from rocinante.flows.layout import WIDE_BYTES
 from rocinante.flows.record import FlowFlag
 from rocinante.flows.session import SESSION_PROTOCOL, label_session
 from rocinante.flows.value import unpack_variable_fields
-from rocinante.formats.health import ClientTraffic, TopTalker, TrafficSummary
+from rocinante.formats.traffic import ClientTraffic, TopTalker, TrafficSummary
 from rocinante.state.machine import StateMachine
 from rocinante.tables.aggregation import FlowSample
 

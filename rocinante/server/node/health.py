@@ -18,17 +18,15 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from rocinante.error_fragments import Alarm
 from rocinante.errors import ResourceExhausted, RocinanteError
 from rocinante.raft.types import NONE
 from rocinante.server.node import constants
 from rocinante.state.command import CommandKind
-
-if TYPE_CHECKING:
-    from rocinante.server.node.maintenance.housekeeping import Housekeeping
-    from rocinante.server.node.replica import Replica
+lazy from rocinante.server.node.maintenance.housekeeping import Housekeeping
+lazy from rocinante.server.node.replica import Replica
 
 logger = logging.getLogger(__name__)
 

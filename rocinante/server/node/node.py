@@ -14,7 +14,7 @@ from rocinante.config import ClusterConfig, NodeConfig
 from rocinante.errors import Reason, Unavailable
 from rocinante.flows.batch import Buffer
 from rocinante.net.listen import DESCRIPTOR_BUDGET
-from rocinante.net.tls import TlsManager
+from rocinante.net.tls_manager import TlsManager
 from rocinante.raft.options import RaftOptions
 from rocinante.raft.types import NONE
 from rocinante.server.auth.policy_store import PolicyStore

@@ -11,7 +11,7 @@ from dataclasses import replace
 from rocinante.config import ClusterConfig
 from rocinante.formats.agents import AgentView, latest_agent_reports
 from rocinante.net.listen import DESCRIPTOR_BUDGET
-from rocinante.net.tls import TlsManager
+from rocinante.net.tls_manager import TlsManager
 from rocinante.pb.v1.cluster_pb2 import HeldAddresses
 from rocinante.raft.status import RaftStatus
 from rocinante.server.auth.policy_store import PolicyStore

@@ -25,7 +25,8 @@ from rocinante.net.client import CallFailed as CallFailed  # re-exported for cal
 from rocinante.net.client import GrpcClientProtocol
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.dial import dial
-from rocinante.net.tls import TlsManager, resolve_client_tls_files
+from rocinante.net.tls import resolve_client_tls_files
+from rocinante.net.tls_manager import TlsManager
 from rocinante.net.tokens import env_token_metadata
 from rocinante.tools.bench.constants import BENCH_CALLS_MAX, BENCH_ERROR_PAUSE_S, BENCH_OPEN_LOOP_IN_FLIGHT_MAX
 from rocinante.tools.bench.stats import LatencySummary, MeasuredInterval, summarize_latency

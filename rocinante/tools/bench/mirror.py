@@ -16,6 +16,7 @@ from typing import Annotated, Any, Final
 
 import numpy as np
 import psutil
+lazy import redis
 
 from rocinante.client import Client, FlowSelection
 from rocinante.errors import Unavailable
@@ -246,8 +247,6 @@ def _format_delay(result: dict[str, Any]) -> str:
 def _measure_redis_get_us(directory: Path, flows: int, seconds: float) -> float:
     """Returns the latency in microseconds of a GET on a Redis server that holds `flows` flows, encoded as a node stores
     them."""
-    import redis
-
     generator = BatchGenerator(FlowKind.IPV4, _REDIS_BATCH, deadline_ms=1 << 42, updated_ms=1 << 41)
     with RedisServer(directory, allocate_port()) as server, redis.Redis(ADDRESS, server.port) as client:
         for first in range(0, flows, _REDIS_BATCH):

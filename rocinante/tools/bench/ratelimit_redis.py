@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import uvloop
+lazy from redis import Redis
 
 from rocinante.agents.ratelimit.config import load_rules
 from rocinante.agents.ratelimit.metrics import RatelimitCounters
@@ -25,8 +26,6 @@ class RedisLimits:
     """A Redis-backed substitute for the methods of `client.limits` that the agent uses. Its calls block on Redis."""
 
     def __init__(self, port: int) -> None:
-        from redis import Redis
-
         self._redis: Any = Redis(ADDRESS, port)
 
     def now_ms(self) -> int:

@@ -3,9 +3,12 @@ node."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from importlib.util import find_spec
 from itertools import product
 from pathlib import Path
 from typing import Annotated, Any
+
+lazy from matplotlib.figure import Figure
 
 from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument
@@ -143,18 +146,14 @@ def check_plot_path(path: Path) -> None:
         raise InvalidArgument("--plot", f"{path.name}: the file name must end in .svg or .png")
     if not path.absolute().parent.is_dir():
         raise InvalidArgument("--plot", f"the directory {path.absolute().parent} does not exist")
-    try:
-        import matplotlib.figure  # noqa: F401 - availability check only
-    except ModuleNotFoundError:
+    if find_spec("matplotlib") is None:
         raise FailedPrecondition(
             "--plot requires matplotlib, which is not installed: pip install 'rocinante[bench]' (or matplotlib itself)"
-        ) from None
+        )
 
 
 def plot_stages(path: Path, stages: Sequence[dict[str, Any]]) -> None:
     """Plots latency against throughput, with one point per stage, and saves the plot to `path`. May raise `OSError`."""
-    from matplotlib.figure import Figure
-
     plotted = sorted((stage for stage in stages if stage["batches"]), key=lambda stage: stage["per_second"])
     rates = [stage["per_second"] for stage in plotted]
     figure = Figure(figsize=(9, 5.5), layout="constrained")

@@ -14,7 +14,7 @@ import yaml
 from ansible.parsing.dataloader import DataLoader
 
 from rocinante.config import load_config
-from rocinante.net.tls import TlsManager, handshake_error
+from rocinante.net.tls_manager import TlsManager, handshake_error
 from rocinante.net.tokens import read_client_token
 from rocinante.server.auth.access_file import read_access_config
 from rocinante.server.auth.policy import AccessPolicy

@@ -1,12 +1,9 @@
-"""Tests that running agents need none of the package's files, which an upgrade replaces."""
+"""Tests that running agents import nothing, because an upgrade replaces their libraries and Python itself."""
 
-import ast
-import json
 import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -14,45 +11,43 @@ import httpx
 import pytest
 
 from tests.integration.agents.sniffer_process import FlowServer
+from tests.support.late_imports import LateImports
 from tests.support.ports import free_port
 from tests.support.tools import ROOT
 
 pytestmark = pytest.mark.slow
 
-AGENT_PROGRAM: Final = """
-import os, sys
-from rocinante.cli.main import main
+UNRESOLVED_PROGRAM: Final = """
+import sys
+from types import LazyImportType
+import rocinante.cli.agent.commands
+from rocinante.cli.agent.run import AgentRunner
+from rocinante.cli.common import CliSettings
 
-def report_import(event, arguments):
-    if event == "import" and not os.path.exists("rocinante/version.py"):
-        if arguments[0].partition(".")[0] not in sys.stdlib_module_names:
-            print("late import:", arguments[0], flush=True)
-
-sys.addaudithook(report_import)
-main()
+with AgentRunner(CliSettings(), None, sys.argv[1], report_interval_s=1, quiet=True):
+    for name, module in list(sys.modules.items()):
+        if LazyImportType in map(type, list(getattr(module, "__dict__", {}).values())):
+            print(name)
 """
-LIST_MODULES_PROGRAM: Final = """
-import importlib, json, sys
-from rocinante.cli.agent.run import preload_modules
-importlib.import_module(sys.argv[1])
-preload_modules()
-print(json.dumps({name: module.__file__ for name, module in sys.modules.items() if name.startswith("rocinante.")}))
-"""
+AGENT_KINDS: Final = {"affinity", "conntrack", "haproxy", "ipvs", "ratelimit"}
+UNUSED_AFTER_START: Final = {"agents.progress", "cli.agent.commands", "cli.diagnostics", "cli.output", "client"}
 
 
 def test_ratelimit_agent_reloads_after_its_files_are_replaced(tmp_path: Path, flow_server: FlowServer) -> None:
+    imports = LateImports(tmp_path / "hook")
     package = shutil.copytree(ROOT / "rocinante", tmp_path / "rocinante")
     limits = tmp_path / "limits.yaml"
     limits.write_text("domain: shop\n")
     address = f"127.0.0.1:{free_port()}"
     options = [f"--limits={limits}", f"--listen={address}", "--control=control", f"--cluster={flow_server.endpoint}"]
     with subprocess.Popen(
-        [sys.executable, "-c", AGENT_PROGRAM, "agent", "ratelimit", "--quiet", *options],
-        cwd=tmp_path, env={"PYTHONPATH": str(tmp_path)}, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
+        [sys.executable, "-m", "rocinante", "agent", "ratelimit", "--quiet", *options],
+        cwd=tmp_path, env=imports.environment, stderr=subprocess.PIPE, text=True,
     ) as agent:  # fmt: skip
         try:
             assert agent.stderr is not None
             assert any("enforcing" in line for line in agent.stderr)
+            imports.begin()
             shutil.rmtree(package)
             package.mkdir()
             (package / "__init__.py").write_text("raise ImportError('another release')")
@@ -64,21 +59,13 @@ def test_ratelimit_agent_reloads_after_its_files_are_replaced(tmp_path: Path, fl
                 assert http.get("/metrics").is_success
         finally:
             agent.terminate()
-        late_imports, errors = agent.communicate()
-    assert (agent.returncode, late_imports) == (0, ""), errors
+        _, errors = agent.communicate()
+    assert agent.returncode == 0, errors
+    assert imports.read() == []
 
 
-def iter_lazy_imports(path: str) -> Iterator[str]:
-    text = Path(path).read_text()
-    for function in ast.walk(ast.parse(text if "    from rocinante" in text else "")):
-        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
-            yield from (node.module or "" for node in ast.walk(function) if isinstance(node, ast.ImportFrom))
-
-
-@pytest.mark.parametrize("agent", sorted(path.parent.name for path in ROOT.glob("rocinante/agents/*/agent.py")))
-def test_lazy_imports_of_agent_are_preloaded(agent: str) -> None:
-    command = [sys.executable, "-c", LIST_MODULES_PROGRAM, f"rocinante.agents.{agent}.agent"]
-    loaded = json.loads(subprocess.check_output(command, cwd=ROOT))
-    lazy = {name for path in loaded.values() if path.endswith(".py") for name in iter_lazy_imports(path)}
-    # Only short commands explain their connection errors with this module.
-    assert {name for name in lazy if name.startswith("rocinante.")} - set(loaded) == {"rocinante.cli.diagnostics"}
+@pytest.mark.parametrize("kind", sorted(AGENT_KINDS))
+def test_agent_resolves_its_lazy_imports(kind: str) -> None:
+    unresolved = subprocess.check_output([sys.executable, "-c", UNRESOLVED_PROGRAM, kind], text=True).split()
+    unused = UNUSED_AFTER_START | {f"cli.agent.{other}" for other in AGENT_KINDS - {kind}}
+    assert {name.removeprefix("rocinante.") for name in unresolved} <= unused

@@ -9,7 +9,8 @@ import pytest
 
 from rocinante.flows import Backend
 from rocinante.formats.agents import AGENT_SILENT_MS, AgentView
-from rocinante.formats.health import Alert, ClusterEvent, HealthLevel
+from rocinante.formats.events import ClusterEvent
+from rocinante.formats.health import Alert, HealthLevel
 from rocinante.server.interfaces import LinkState, LinkView
 from rocinante.server.monitoring import constants, health_checks
 from rocinante.server.monitoring.alert_catalog import alert_from_alarm

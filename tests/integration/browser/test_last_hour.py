@@ -4,7 +4,8 @@ list."""
 import pytest
 from selenium import webdriver
 
-from rocinante.formats.health import HealthLevel, Incident, IncidentEpisode
+from rocinante.formats.events import Incident, IncidentEpisode
+from rocinante.formats.health import HealthLevel
 from rocinante.server.monitoring.alert_catalog import alert_from_alarm
 from tests.integration.browser.demo_node import DemoNode
 from tests.integration.browser.pages import DemoPage, serve_page

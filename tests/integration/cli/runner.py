@@ -10,7 +10,7 @@ import pytest
 from rocinante.cli.main import run
 from tests.support.ports import refused_endpoint
 
-CLI_COMMAND = (sys.executable, "-m", "rocinante.cli.main")
+CLI_COMMAND = (sys.executable, "-m", "rocinante")
 TUPLE_OPTIONS = ("--protocol", "tcp", "--source", "192.0.2.1:41234", "--destination", "198.51.100.7:443")
 
 

@@ -13,7 +13,7 @@ from cryptography import x509
 from rocinante.config import external_checks, load_config
 from rocinante.config.external_checks import check_tls_files
 from rocinante.errors import ConfigError
-from rocinante.net.tls import TlsManager
+from rocinante.net.tls_manager import TlsManager
 from tests.integration.cli.runner import RunCli
 
 

@@ -37,7 +37,7 @@ SETUP_COMMANDS: Final = {
 """Maps a document to the setup commands that its text expects the reader to have run first."""
 SIMPLE_COMMAND: Final = re.compile(r"(?P<words>rocinante [^|>$]*)(?:(?P<how>>>?) (?P<file>\S+))?")
 """Matches command lines that can run without a shell."""
-SHELL_PRELUDE: Final = 'rocinante() { "$PYTHON" -m rocinante.cli.main "$@"; }; set -eo pipefail; '
+SHELL_PRELUDE: Final = 'rocinante() { "$PYTHON" -m rocinante "$@"; }; set -eo pipefail; '
 EXAMPLES_BY_DOCUMENT: Final = {
     document.name: lines
     for document in (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))

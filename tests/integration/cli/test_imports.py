@@ -6,10 +6,23 @@ import sys
 import pytest
 
 from tests.support.cluster import Cluster
+from tests.support.ports import refused_endpoint
 
 pytestmark = pytest.mark.slow
 
-PROGRAM = "import sys; from rocinante.cli.main import run; status = run(); print(*sys.modules); sys.exit(status)"
+PROGRAM = """
+import sys
+from rocinante.__main__ import main
+try:
+    main()
+finally:
+    print(*sys.modules)
+"""
+SLOW_LIBRARIES = {"asyncio", "cryptography", "httpx", "numpy", "pydantic", "rich", "yaml"}
+UNUSED_PARTS = {
+    "google.protobuf.text_format", "shutil", "ssl", "subprocess", "traceback", "typer.completion", "urllib.parse",
+    "rocinante.client.types", "rocinante.formats.datacenter_links",
+}  # fmt: skip
 
 
 @pytest.fixture(scope="module")
@@ -20,9 +33,53 @@ def command(tmp_path_factory):
         yield [sys.executable, "-c", PROGRAM, "-c", cluster.endpoint(1)]
 
 
-def test_backend_list_avoids_slow_imports(command):
-    modules = set(subprocess.check_output([*command, "backend", "list", "-o", "json"], text=True).split())
-    assert not modules & {"asyncio", "httpx", "numpy", "pydantic", "rich", "yaml", "rocinante.client.kv"}
+@pytest.mark.parametrize("arguments", ["kv put a b", "kv get a -o json", "status -o json", "backend list -o json"])
+def test_short_command_avoids_slow_imports(command, arguments):
+    modules = set(subprocess.check_output([*command, *arguments.split()], text=True).split())
+    assert "ngh2" in modules
+    assert not modules & (SLOW_LIBRARIES | UNUSED_PARTS)
+
+
+@pytest.mark.parametrize(("redirection", "status"), [("", 3), (">&-", 3)])
+def test_short_command_keeps_its_exit_status(redirection, status):
+    with refused_endpoint() as endpoint:
+        script = f'"$0" -m rocinante -c {endpoint} status {redirection}'
+        assert subprocess.run(["sh", "-c", script, sys.executable], capture_output=True).returncode == status
+
+
+def test_short_command_runs_exit_handlers_and_flushes_their_output():
+    program = (
+        "import atexit, rocinante.__main__ as entry\n"
+        "entry.run_command = lambda: (atexit.register(print, 'finished', end=''), exit(4))\n"
+        "entry.main()"
+    )
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert (result.returncode, result.stdout) == (4, "finished")
+
+
+@pytest.mark.parametrize("package", ["rocinante.client", "rocinante.client.aio"])
+def test_client_of_keys_does_not_load_numpy(command, package):
+    program = f"""
+import asyncio, inspect, sys
+from {package} import Client
+
+async def call(result):
+    return await result if inspect.isawaitable(result) else result
+
+async def main():
+    client = Client(sys.argv[1])
+    await call(client.kv.put("a", "b"))
+    mirror = await call(client.kv.mirror("a"))
+    await call(mirror.wait(await call(client.kv.txn().commit())))
+    await call(client.cluster.status())
+    print("numpy" in sys.modules)
+    await call(client.flows.count())
+    print("numpy" in sys.modules)
+    await call(client.close())
+
+asyncio.run(main())
+"""
+    assert subprocess.check_output([sys.executable, "-c", program, command[-1]], text=True).split() == ["False", "True"]
 
 
 def test_affinity_agent_avoids_slow_imports(command, tmp_path):

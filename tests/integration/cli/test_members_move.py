@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rocinante.cli.members import _check_move_is_safe, format_move_instructions
-from rocinante.client.types import Member, Members
+from rocinante.client.cluster_types import Member, Members
 from rocinante.errors import FailedPrecondition
 from tests.integration.cli.runner import RunCli
 

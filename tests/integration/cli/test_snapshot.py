@@ -14,7 +14,7 @@ import pytest
 
 from rocinante.cli.constants import RESTORE_SKIP
 from rocinante.client import Client
-from rocinante.client.cluster import BackupStream
+from rocinante.client.admin import BackupStream
 from rocinante.config import load_config
 from rocinante.errors import FailedPrecondition
 from rocinante.flows import FlowRecord, FlowTuple

@@ -10,7 +10,7 @@ from typing import Any
 
 from rocinante.client import Client
 from rocinante.client.aio import Client as AsyncClient
-from rocinante.client.aio.client import AsyncResourceOpener
+from rocinante.client.aio.resources import AsyncResourceOpener
 from tests.integration.client.servers import WAIT_TIMEOUT_S
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from rocinante.tools.bench.worker_pool import wait_until
 
-CLI_COMMAND = (sys.executable, "-m", "rocinante.cli.main")
+CLI_COMMAND = (sys.executable, "-m", "rocinante")
 TIMEOUT_S = 120.0
 
 

@@ -139,7 +139,7 @@ def send_rest(
 
 def run_cli(*args: str, **environment: str) -> subprocess.CompletedProcess[str]:
     """Runs the `rocinante` command and captures its output."""
-    command = [sys.executable, "-m", "rocinante.cli.main", *args]
+    command = [sys.executable, "-m", "rocinante", *args]
     return subprocess.run(
         command,
         env={**os.environ, **environment},

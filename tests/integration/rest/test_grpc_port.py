@@ -18,7 +18,8 @@ import pytest
 from rocinante.client import Client
 from rocinante.limits import VALUE_BYTES_MAX
 from rocinante.net import constants
-from rocinante.net.tls import TlsManager, create_client_context
+from rocinante.net.tls import create_client_context
+from rocinante.net.tls_manager import TlsManager
 from rocinante.net.tokens import TokenSet
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer

@@ -13,7 +13,8 @@ from rocinante.client import Client, EventKind
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.dial import CallFailed, describe_dial_error, dial
-from rocinante.net.tls import TlsFiles, TlsManager
+from rocinante.net.tls import TlsFiles
+from rocinante.net.tls_manager import TlsManager
 from rocinante.pb.etcd import rpc_pb2 as pb
 from rocinante.server.api.grpc.server import GrpcServer
 from tests.support.ca import CertificateAuthority

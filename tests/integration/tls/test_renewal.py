@@ -13,7 +13,8 @@ from rocinante.cli.common import CliSettings
 from rocinante.client import Client
 from rocinante.client.rest import RestClient
 from rocinante.errors import Unavailable
-from rocinante.net.tls import CA_CERT_ENV_VAR, TlsManager
+from rocinante.net.tls import CA_CERT_ENV_VAR
+from rocinante.net.tls_manager import TlsManager
 from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
 from tests.support.ca import CertificateAuthority

@@ -13,7 +13,8 @@ from rocinante.client.transport import get_tls_context
 from rocinante.errors import ConfigError
 from rocinante.net import ca as issuing
 from rocinante.net.ca import CertificateKeyPair, read_ca
-from rocinante.net.tls import TlsFiles, TlsManager
+from rocinante.net.tls import TlsFiles
+from rocinante.net.tls_manager import TlsManager
 from tests.support.ca import CertificateAuthority
 
 ADDRESS = "127.0.0.1"

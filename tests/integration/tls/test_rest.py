@@ -8,7 +8,8 @@ import httpx
 import pytest
 
 from rocinante.limits import MIB, VALUE_BYTES_MAX
-from rocinante.net.tls import TlsManager, create_client_context
+from rocinante.net.tls import create_client_context
+from rocinante.net.tls_manager import TlsManager
 from rocinante.net.tokens import TokenSet
 from rocinante.server.api.rest import RestServer, constants
 from rocinante.server.auth.permissions import GrantedPermission, PermissionKind

@@ -5,12 +5,14 @@ import inspect
 import re
 from collections.abc import Iterable, Iterator
 from enum import Enum
+from importlib import import_module
 from typing import Final, get_type_hints
 
 import griffe
 
 from rocinante.client import aio
 from rocinante.client.aio import client as aio_client
+from rocinante.client.aio.bridge import AsyncWrapper
 from tests.tools.reference.markdown import code_block, code_list, escape, link, prose, table
 from tests.tools.reference.python_source import (
     find_attribute_type,
@@ -228,12 +230,13 @@ def _render_asyncio() -> Iterator[str]:
     yield f"Module `{aio.__name__}`."
     yield prose(read_docstring(load_module(aio.__name__)))
     yield prose(read_docstring(load_module(aio_client.__name__)).partition("\n\n")[2])
+    names = ("kv", "flows", "client", "stick_tables", "rate_limits", "backends")
+    modules = [import_module(f"{aio.__name__}.{name}") for name in names]
     wrappers = [
         value
-        for value in vars(aio_client).values()
-        if inspect.isclass(value)
-        and issubclass(value, aio_client.AsyncWrapper)
-        and value.__module__ == aio_client.__name__
+        for module in modules
+        for value in vars(module).values()
+        if inspect.isclass(value) and issubclass(value, AsyncWrapper) and value.__module__ == module.__name__
     ]
     for cls in dict.fromkeys([*(getattr(aio, name) for name in aio.__all__), *wrappers]):
         members = list_members(cls)

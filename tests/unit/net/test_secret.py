@@ -12,7 +12,7 @@ from rocinante.errors import ConfigError, InvalidArgument
 from rocinante.net.dial import dial
 from rocinante.net.secret import SecretTlsFiles, create_secret
 from rocinante.net.server_connection import CallStarted, ServerConnection
-from rocinante.net.tls import TlsManager
+from rocinante.net.tls_manager import TlsManager
 from rocinante.net.tokens import (
     TokenSet,
     bearer_header,

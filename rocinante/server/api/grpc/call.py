@@ -28,7 +28,7 @@ from rocinante.net.client import CallFailed
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.metadata import Metadata, reason_metadata
 from rocinante.net.server_call import IncomingCall, OutgoingMetadata
-from rocinante.net.tls import TlsManager
+from rocinante.net.tls_manager import TlsManager
 from rocinante.net.tokens import token_from_metadata
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.futures import FutureBridge

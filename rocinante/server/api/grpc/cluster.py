@@ -19,7 +19,8 @@ from rocinante.formats.agents import (
     validate_held_addresses,
 )
 from rocinante.formats.dataclass_convert import dataclass_to_message
-from rocinante.formats.health import ClusterEvent, Incident, metrics_to_message
+from rocinante.formats.events import ClusterEvent, Incident
+from rocinante.formats.health import metrics_to_message
 from rocinante.identity import format_endpoint
 from rocinante.net.server_call import IncomingCall
 from rocinante.pb.v1 import admin_pb2, monitoring_pb2

@@ -17,7 +17,8 @@ from rocinante.net import constants
 from rocinante.net.codes import GrpcStatus
 from rocinante.net.listen import create_listening_socket, format_listen_address
 from rocinante.net.protocol_detect import AcceptPolicy
-from rocinante.net.tls import TlsFileContents, TlsManager
+from rocinante.net.tls import TlsFileContents
+from rocinante.net.tls_manager import TlsManager
 from rocinante.server.api.grpc.constants import GRPCIO_BUFFERED_BYTES_MAX
 from rocinante.server.api.grpc.local_transport import RecordingCall
 from rocinante.server.api.grpc.router import GrpcRouter

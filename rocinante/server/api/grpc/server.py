@@ -25,7 +25,7 @@ from rocinante.net.constants import CALLS_MAX
 from rocinante.net.keepalive import next_check_time
 from rocinante.net.protocol_detect import AcceptPolicy
 from rocinante.net.server import AsyncGrpcServer, Http1Handler
-from rocinante.net.tls import TlsManager
+from rocinante.net.tls_manager import TlsManager
 from rocinante.server.api.grpc import constants
 from rocinante.server.api.grpc.backends import BackendService
 from rocinante.server.api.grpc.call import GrpcSharedResources, LeaderStatusCache

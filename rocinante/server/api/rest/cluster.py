@@ -19,8 +19,10 @@ from rocinante.formats.agents import agent_to_json, latest_agent_reports
 from rocinante.formats.balancers import LISTED_BALANCERS_MAX, group_balancers, select_balancers
 from rocinante.formats.datacenter_links import LinkAction, conflict_to_json, link_to_json
 from rocinante.formats.dataclass_convert import dataclass_to_dict
-from rocinante.formats.health import NODE_METRIC_NAMES, ClusterEvent, Incident, TrafficSummary, event_to_json
+from rocinante.formats.events import ClusterEvent, Incident, event_to_json
+from rocinante.formats.health import NODE_METRIC_NAMES
 from rocinante.formats.snapshot_file import HEADER_BYTES, SavedSnapshot, encode_header
+from rocinante.formats.traffic import TrafficSummary
 from rocinante.identity import format_id
 from rocinante.server.api.handlers import agent_reports, cluster
 from rocinante.server.api.handlers.context import parse_session_id

@@ -17,7 +17,8 @@ from typing import Any, Final
 import uvloop
 
 from rocinante.net.listen import SocketAcceptor, attach_protocol
-from rocinante.net.tls import TlsManager, describe_tls_error
+from rocinante.net.tls import describe_tls_error
+from rocinante.net.tls_manager import TlsManager
 from rocinante.net.tls_mux import TlsDetectingAcceptor
 from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.connections import IncomingConnection

@@ -7,7 +7,7 @@ from typing import Any
 
 from rocinante import limits
 from rocinante.net.listen import create_listening_socket
-from rocinante.net.tls import TlsManager
+from rocinante.net.tls_manager import TlsManager
 from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.app import RestApp
 from rocinante.server.api.rest.context import RestServerState

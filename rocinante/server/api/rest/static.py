@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import bottle
+from markdown_it import MarkdownIt
 
 from rocinante import error_fragments
 from rocinante.errors import NotFound
@@ -129,8 +130,6 @@ def _serve_manual_page(wwwroot: Path | None, file: str, *, as_html: bool) -> Res
     if not (root / name).is_file():
         raise NotFound(f"{error_fragments.NO_SUCH_PATH}/{file[:200]}")
     if as_html:
-        from markdown_it import MarkdownIt  # most nodes never show a runbook
-
         html = MarkdownIt("js-default").render((root / name).read_text("utf-8"))  # this preset escapes raw HTML
         return RestResponse(html.encode(), content_type="text/html; charset=utf-8")
     response = file_response(root, name)

@@ -15,7 +15,6 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from math import inf
-from typing import TYPE_CHECKING
 
 from rocinante import error_fragments, limits
 from rocinante.net.protocol_detect import AcceptPolicy
@@ -29,9 +28,7 @@ from rocinante.server.node.requests.admission import AdmissionControl, IngressQu
 from rocinante.server.node.requests.proposer import Proposer
 from rocinante.server.node.requests.read_index import ReadCoordinator
 from rocinante.server.peers import PeerTransport
-
-if TYPE_CHECKING:
-    from rocinante.server.api.grpc.server import GrpcServer
+lazy from rocinante.server.api.grpc.server import GrpcServer
 
 logger = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from threading import Lock
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import Final, NoReturn
 
 from google.protobuf.message import DecodeError
 from google.protobuf.message import Message as ProtoMessage
@@ -44,9 +44,7 @@ from rocinante.state.cluster_versions import OLDEST_SERVED_VERSION
 from rocinante.storage import is_transient_error
 from rocinante.storage.engine import SnapshotStore, SnapshotWriter
 from rocinante.version import PROTOCOL_VERSION_NEWEST, PROTOCOL_VERSION_OLDEST, __version__
-
-if TYPE_CHECKING:
-    from rocinante.server.node.bootstrap import StartupState
+lazy from rocinante.server.node.bootstrap import StartupState
 
 logger = logging.getLogger(__name__)
 

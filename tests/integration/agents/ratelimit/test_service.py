@@ -32,7 +32,7 @@ from rocinante.agents.ratelimit.service import (
 )
 from rocinante.client.rate_limits import RateLimitClient
 from rocinante.net.http1 import HttpReply, HttpRequest
-from rocinante.net.tls import TlsManager
+from rocinante.net.tls_manager import TlsManager
 from rocinante.pb.envoy import ratelimit_pb2 as pb
 from rocinante.ratelimit import LimitCounts
 from tests.support.ca import CertificateAuthority

@@ -6,7 +6,8 @@ from rocinante.backends.records import BackendIntent, encode_intent
 from rocinante.flows import FlowRecord
 from rocinante.flows.session import StatusKind, status_flow
 from rocinante.formats.backends import BackendState
-from rocinante.formats.health import BACKEND_STATE, ClusterEvent, HealthLevel
+from rocinante.formats.events import ClusterEvent
+from rocinante.formats.health import BACKEND_STATE, HealthLevel
 from rocinante.pb.v1 import backend_pb2 as pb
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.event_log import deduplicate_events, encode_event_line, read_events

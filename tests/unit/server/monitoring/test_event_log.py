@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.formats.health import Alert, ClusterEvent, HealthLevel
+from rocinante.formats.events import ClusterEvent
+from rocinante.formats.health import Alert, HealthLevel
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.event_log import EventBatch, EventLog, deduplicate_events
 from rocinante.server.monitoring.health_reports import HealthReport, decode_report, encode_report

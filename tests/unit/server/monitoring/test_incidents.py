@@ -3,7 +3,8 @@
 from dataclasses import replace
 
 from rocinante.formats.dataclass_convert import dataclass_to_message, message_to_dataclass
-from rocinante.formats.health import Alert, ClusterEvent, HealthLevel, Incident, IncidentEpisode
+from rocinante.formats.events import ClusterEvent, Incident, IncidentEpisode
+from rocinante.formats.health import Alert, HealthLevel
 from rocinante.pb.v1 import monitoring_pb2
 from rocinante.server.monitoring.incidents import IncidentTimeline
 

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.formats.health import BACKEND_DOWN, ClusterEvent, HealthLevel
+from rocinante.formats.events import ClusterEvent
+from rocinante.formats.health import BACKEND_DOWN, HealthLevel
 from rocinante.runtime_env import RuntimeEnv
 from rocinante.server.interfaces import LinkState, LinkView
 from rocinante.server.monitoring import ClusterMonitor, constants

@@ -8,6 +8,7 @@ from rocinante.net.tokens import INVALID_TOKEN_MESSAGE
 from rocinante.server.api.rest.openapi.builders import schema_ref
 from rocinante.server.api.rest.openapi.schemas import SCHEMAS
 from rocinante.version import __version__
+lazy from rocinante.server.api.rest.routing import all_routes  # avoids a circular import
 
 __all__ = ["build_document"]
 
@@ -102,8 +103,6 @@ ERROR_RESPONSES: Final[dict[str, Any]] = {
 
 def build_document() -> dict[str, Any]:
     """Builds the OpenAPI document as a JSON-serializable dict."""
-    from rocinante.server.api.rest.routing import all_routes  # avoids a circular import
-
     paths: dict[str, Any] = {}
     for route in all_routes():
         paths.setdefault(route.path, {})[route.method.lower()] = route.spec

@@ -10,19 +10,11 @@ from rocinante.formats.balancers import BalancerGroup
 from rocinante.formats.datacenter_links import LinkView, to_camel_case
 from rocinante.formats.dataclass_convert import rename_keys
 from rocinante.formats.evacuation import MoveAction, TrafficMove
+from rocinante.formats.events import ClusterEvent, Incident
 from rocinante.formats.failover import FailoverStatus
 from rocinante.formats.flow_json import COUNTER_FIELDS, FLAG_NAMES
-from rocinante.formats.health import (
-    NODE_METRIC_NAMES,
-    Alert,
-    ClusterEvent,
-    HealthSummary,
-    Incident,
-    TopTalker,
-    TrafficAnomaly,
-    TrafficAnomalyReport,
-    TrafficSummary,
-)
+from rocinante.formats.health import NODE_METRIC_NAMES, Alert, HealthSummary
+from rocinante.formats.traffic import TopTalker, TrafficAnomaly, TrafficAnomalyReport, TrafficSummary
 from rocinante.server.api.rest.openapi.builders import (
     ADDRESS,
     BOOLEAN,
