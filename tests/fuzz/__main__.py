@@ -1,74 +1,94 @@
 """Coverage-guided fuzzing. `python -m tests.fuzz --seconds 60` runs each target for 60 seconds, two at a time.
 
-atheris sees no branches in compiled modules. They therefore run interpreted for the first half of the time, which
-finds inputs for their paths, and compiled for the second half, which starts from those inputs.
+The branches of compiled modules are invisible. They therefore run interpreted for the first half of the time, which
+finds inputs for their paths, and compiled for the second half, which also repeats those inputs.
 
 `python -m tests.fuzz TARGET…` runs only the named targets. `python -m tests.fuzz --repeat TARGET FILE` replays one
-input without atheris. The corpus is saved in .fuzz/corpus and is the starting point of the next run. Failing inputs are
-saved in .fuzz/crashes, and the command that replays each is printed. The exit status is 1 if a target failed, and 3 if
-atheris is unavailable."""
+input. Failing inputs are saved in .fuzz/crashes, and the command that replays each is printed. The exit status is 1 if
+a target failed."""
 
 import argparse
-import importlib.util
+import hashlib
 import os
+import signal
 import subprocess
 import sys
+import tempfile
+import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from tests.fuzz.targets import FuzzTarget, list_corpus_files
+import psutil
+
+from tests.fuzz.search import CURRENT_INPUT, FAILING_INPUT
+from tests.fuzz.targets import FuzzTarget
 from tests.support import interpreted
 from tests.support.seeds import SEED_VARIABLE, exploration_seed
 from tests.support.tools import ROOT
 
-WORK_DIRECTORY: Final = ROOT / ".fuzz"
+CRASHES: Final = ROOT / ".fuzz" / "crashes"
 JOBS: Final = 2
 INPUT_SECONDS_MAX: Final = 60
 """An input that takes longer counts as a failure, because it indicates a hang or unbounded allocation."""
 RSS_MIB_MAX: Final = 2048
+_POLL_INTERVAL_S: Final = 0.1
 
 
-def fuzz_target(seconds: int, seed: int, target: FuzzTarget) -> bool:
+def find_exceeded_limit(process_id: int, directory: Path) -> str:
+    """Describes the limit that a running search has exceeded, or returns an empty string."""
+    if psutil.Process(process_id).memory_info().rss > RSS_MIB_MAX << 20:
+        return f"the process needed more than {RSS_MIB_MAX} MiB"
+    current = directory / CURRENT_INPUT
+    if current.exists() and time.time() - current.stat().st_mtime > INPUT_SECONDS_MAX:
+        return f"an input took more than {INPUT_SECONDS_MAX} s"
+    return ""
+
+
+def run_search(arguments: list[str], variables: dict[str, str], directory: Path) -> tuple[bool, str]:
+    """Runs `search.py` within the limits. Returns whether it passed, and its output."""
+    (directory / CURRENT_INPUT).unlink(missing_ok=True)
+    command = [sys.executable, "-m", "tests.fuzz.search", *arguments, str(directory)]
+    environment = os.environ | variables | {"PYTHONHASHSEED": "0"}
+    log, problem = directory / "log", ""
+    with (
+        log.open("w") as output,
+        subprocess.Popen(command, cwd=ROOT, env=environment, stdout=output, stderr=output) as process,
+    ):
+        while process.poll() is None:
+            if not problem and (problem := find_exceeded_limit(process.pid, directory)):
+                process.send_signal(signal.SIGABRT)  # prints the stack
+            time.sleep(_POLL_INTERVAL_S)
+    return not process.returncode, log.read_text(errors="replace") + problem
+
+
+def save_failing_input(name: str, directory: Path) -> Path | None:
+    """Returns the saved file, or None if the search failed before its first input."""
+    source = next(filter(Path.exists, (directory / FAILING_INPUT, directory / CURRENT_INPUT)), None)
+    if source is None:
+        return None
+    (CRASHES / name).mkdir(parents=True, exist_ok=True)
+    return source.copy(CRASHES / name / hashlib.sha256(source.read_bytes()).hexdigest()[:16])
+
+
+def fuzz_target(seconds: float, seed: int, target: FuzzTarget) -> bool:
     """Fuzzes one target and prints the result. Returns False if it failed."""
     name = target.name
-    corpus, seeds, crashes = (WORK_DIRECTORY / kind / name for kind in ("corpus", "seeds", "crashes"))
-    for directory in (corpus, seeds, crashes):
-        directory.mkdir(parents=True, exist_ok=True)
-    for number, data in enumerate([*target.seeds(), *(path.read_bytes() for path in list_corpus_files(target))]):
-        (seeds / f"{number:03}").write_bytes(data)
-    command = [
-        sys.executable,
-        "-m",
-        "tests.fuzz.coverage_run",
-        target.run_input.__module__,
-        name,
-        f"-max_total_time={max(seconds // 2, 1)}",
-        f"-max_len={target.bytes_max}",
-        f"-timeout={INPUT_SECONDS_MAX}",
-        f"-rss_limit_mb={RSS_MIB_MAX}",
-        f"-artifact_prefix={crashes}/",
-        "-verbosity=1",
-        f"-seed={seed}",
-        str(corpus),
-        str(seeds),
-    ]
-    before = set(crashes.iterdir())
-    for mode, variables in (("interpreted", {interpreted.ENV_VAR: "1"}), ("compiled", {})):
-        result = subprocess.run(
-            command, cwd=ROOT, env=os.environ | variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False
-        )
-        lines = [line for line in result.stdout.decode(errors="replace").splitlines() if not line.startswith("INFO: ")]
-        summary = next((line for line in reversed(lines) if " cov: " in line), "no inputs were run")
-        print(f"{name} ({mode}): {summary}", flush=True)
-        if result.returncode:
-            print(*lines[-40:], sep="\n    ")
-            break
-    for path in set(crashes.iterdir()) - before:
-        replay = [*map("=".join, variables.items()), sys.executable, "-m tests.fuzz --repeat", name]
-        print("    replay with:", *replay, path.relative_to(ROOT))
-    return not result.returncode
+    arguments = [target.run_input.__module__, name, str(seed), str(seconds / 2)]
+    with tempfile.TemporaryDirectory(prefix="rocinante-fuzz-") as directory:
+        for mode, variables in (("interpreted", {interpreted.ENV_VAR: "1"}), ("compiled", {})):
+            has_passed, output = run_search(arguments, variables, Path(directory))
+            if has_passed:
+                print(f"{name} ({mode}): {output.splitlines()[-1]}", flush=True)
+                continue
+            lines = [f"{name} ({mode}): failed", *output.splitlines()[-60:]]
+            if path := save_failing_input(name, Path(directory)):
+                replay = [*map("=".join, variables.items()), sys.executable, "-m tests.fuzz --repeat", name, str(path)]
+                lines.append(f"replay with: {' '.join(replay)}")
+            print("\n    ".join(lines), flush=True)
+            return False
+    return True
 
 
 def main() -> int:
@@ -77,7 +97,7 @@ def main() -> int:
     from tests.fuzz.targets.all import TARGETS
 
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
-    parser.add_argument("targets", nargs="*", help=f"default: all of {', '.join(TARGETS)}")
+    parser.add_argument("targets", nargs="*", choices=list(TARGETS), help="default: all")
     parser.add_argument("--seconds", type=int, default=60, help="fuzzing time per target (default: 60)")
     parser.add_argument("--repeat", nargs=2, metavar=("TARGET", "FILE"), help="replay one input file")
     options = parser.parse_args()
@@ -86,9 +106,6 @@ def main() -> int:
         TARGETS[name].run_input(Path(file).read_bytes())
         print(f"{name}: passed")
         return 0
-    if importlib.util.find_spec("atheris") is None:
-        print("atheris is not installed (wheels exist for CPython 3.11 to 3.13 on Linux x86_64)", file=sys.stderr)
-        return 3
     names = options.targets or list(TARGETS)
     seed = exploration_seed()
     print(f"seed: {SEED_VARIABLE}={seed}", flush=True)

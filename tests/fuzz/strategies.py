@@ -29,7 +29,7 @@ def mutated_bytes(draw: st.DrawFn, seeds: Sequence[bytes], *, bytes_max: int = 4
     for _ in range(draw(st.integers(0, 4))):
         offset = draw(st.integers(0, len(data)))
         end = min(len(data), offset + draw(st.sampled_from([0, 1, 1, 1, 2, 4, 8, 30])))
-        match draw(st.integers(0, 5)):
+        match draw(st.integers(0, 7)):
             case 0:
                 data[offset:end] = draw(st.sampled_from(BOUNDARY_BYTES))
             case 1:
@@ -42,6 +42,9 @@ def mutated_bytes(draw: st.DrawFn, seeds: Sequence[bytes], *, bytes_max: int = 4
                 other = draw(st.sampled_from(seeds))
                 cut = draw(st.integers(0, len(other)))
                 data[offset:] = other[cut:]
+            case 5 | 6:  # keeps the length, which most binary formats check first
+                field = draw(st.sampled_from(BOUNDARY_BYTES) | st.binary(min_size=1, max_size=1))[: len(data) - offset]
+                data[offset : offset + len(field)] = field
             case _ if offset < len(data):
                 data[offset] ^= 1 << draw(st.integers(0, 7))
     return bytes(data[:bytes_max])

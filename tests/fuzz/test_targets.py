@@ -24,7 +24,7 @@ def _disable_logging() -> Iterator[None]:
 def test_target_handles_seeds_and_corpus(target: FuzzTarget) -> None:
     seeds = target.seeds()
     assert seeds
-    assert max(map(len, seeds)) <= target.bytes_max, "atheris would truncate this seed"
+    assert max(map(len, seeds)) <= target.bytes_max, "the mutations would truncate this seed"
     for data in (*seeds, *(path.read_bytes() for path in list_corpus_files(target))):
         target.run_input(data)
 

@@ -1,4 +1,4 @@
-"""Byte-level fuzz targets: one `FuzzTarget` per decoder, run by Hypothesis (`make test-all`) and atheris (`make fuzz`).
+"""Byte-level fuzz targets: one `FuzzTarget` per decoder, run by `make test-all` and `make fuzz`.
 
 `run_input(data)` accepts any bytes. It returns if they are decoded or rejected with the documented error; any other
 exception is a bug. A target also checks the decoder's invariants for accepted input, mainly round trips. `seeds()`
