@@ -1,13 +1,13 @@
-"""Builds wheels with a specific Python version and installs them into virtual environments outside the checkout."""
+"""Prepares copies of the checkout, virtual environments and other systems' network settings for installation tests."""
 
 import os
 import shutil
 import subprocess
+import sys
 from functools import cache
 from pathlib import Path
 from typing import Final
 
-from tests.support.ports import free_ports
 from tests.support.tools import ROOT
 
 PLATFORMS_DIR: Final = Path(__file__).resolve().parent
@@ -30,13 +30,6 @@ def run_isolated(*command: str | Path, cwd: Path = Path("/"), **variables: str) 
 @cache
 def find_uv() -> str:
     return run_isolated(ROOT / "packaging" / "uv.sh").strip()
-
-
-def find_interpreter(version: str) -> Path:
-    """Returns the path of the Python interpreter of `version` that the Makefile installed."""
-    path = ROOT / ".deps" / f"python-{version}" / "bin" / "python"
-    assert path.exists(), f"Python {version} is missing: make {path.relative_to(ROOT)}"
-    return path
 
 
 def copy_checkout(target: Path) -> Path:
@@ -67,30 +60,12 @@ def share_network_settings(root: Path) -> dict[str, str]:
 
 
 class VirtualEnv:
-    """A fresh virtual environment for a specific Python version."""
+    """A fresh virtual environment of the Python that runs the tests."""
 
-    def __init__(self, directory: Path, version: str) -> None:
-        run_isolated(find_uv(), "venv", "--quiet", "--no-project", "--python", find_interpreter(version), directory)
+    def __init__(self, directory: Path) -> None:
+        run_isolated(find_uv(), "venv", "--quiet", "--no-project", "--python", sys.executable, directory)
         self.python = directory / "bin" / "python"
-        self.rocinante = directory / "bin" / "rocinante"
 
-    def install(self, *arguments: str | Path) -> None:
-        run_isolated(find_uv(), "pip", "install", "--quiet", "--no-config", "--python", self.python, *arguments)
-
-    def installed_versions(self) -> dict[str, str]:
-        """Returns the version of each installed package."""
-        lines = run_isolated(find_uv(), "pip", "list", "--format", "freeze", "--python", self.python).split()
-        return dict(line.split("==") for line in lines)
-
-    def build_wheel(self, project: Path, output_dir: Path) -> Path:
-        """Builds a project's wheel with this environment's setuptools, and returns its path."""
-        script = "import sys; from setuptools import build_meta; build_meta.build_wheel(sys.argv[1])"
-        run_isolated(self.python, "-I", "-c", script, output_dir, cwd=project)
-        (wheel,) = output_dir.glob("*.whl")
-        return wheel
-
-    def smoke_test(self, client: VirtualEnv | None = None) -> None:
-        """Runs a node from this environment and tests it with the Python client from `client` (default: this
-        environment)."""
-        ports = map(str, free_ports(2))
-        run_isolated(self.python, "-I", PLATFORMS_DIR / "smoke.py", self.rocinante, (client or self).python, *ports)
+    def install(self, wheel: Path) -> None:
+        """Installs a wheel, and only the dependencies that it declares, in the versions that those allow."""
+        run_isolated(find_uv(), "pip", "install", "--quiet", "--no-config", "--python", self.python, wheel)
