@@ -37,9 +37,7 @@ class BuildWithWebUi(build_py):
         return Path(self.build_lib) / "rocinante" / "www"
 
 
-modules = EXTENSIONS["define_extensions"]()
 setup(
     cmdclass={"build_py": BuildWithWebUi, "build_ext": EXTENSIONS["BuildWithCython"]},
-    ext_modules=modules,
-    options={"bdist_wheel": {"py_limited_api": "cp311"}} if modules else {},
+    ext_modules=EXTENSIONS["define_extensions"](),
 )

@@ -1,9 +1,9 @@
-"""Compiles the modules that rocinante/compiled.py lists, with Cython, for the stable ABI of Python 3.11 and later.
+"""Compiles the modules that rocinante/compiled.py lists, with Cython, for the Python that runs it.
 
 The setup.py of each distribution uses `define_extensions` and `BuildWithCython`. Run as a script, as `make` does, it
 brings the compiled modules in the source tree up to date. With `--can-compile`, it only tests the compiler."""
 
-import hashlib
+import ast
 import os
 import runpy
 import shlex
@@ -11,31 +11,35 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
-from importlib.metadata import version
 from pathlib import Path
 from typing import Final
 
 from setuptools import Distribution, Extension
 from setuptools.command.build_ext import build_ext
+from setuptools.errors import CompileError
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-MODULES: Final[tuple[str, ...]] = runpy.run_path(str(ROOT / "rocinante" / "compiled.py"))["COMPILED_MODULES"]
-SUFFIX: Final = ".abi3.so"
-STAMPS: Final = ROOT / ".deps" / "compiled"
-"""Holds a hash of the inputs of each compiled module in the source tree."""
+SOURCES: Final = runpy.run_path(str(ROOT / "packaging" / "compiled_sources.py"))["CompiledSources"](ROOT)
+MODULES: Final[tuple[str, ...]] = SOURCES.modules
 DIRECTIVES: Final = (
-    "boundscheck=True,wraparound=False,initializedcheck=False,infer_types=True,show_performance_hints=False"
+    # An index that is out of range or negative raises IndexError. So does any index of an attribute that has no view
+    # yet, because its length is 0.
+    "boundscheck=True",
+    "wraparound=False",
+    "initializedcheck=False",
+    # Annotations have no effect, as in Python. C types come from the .pxd files, and from the values of variables.
+    "annotation_typing=False",
+    "infer_types=True",
+    "show_performance_hints=False",
 )
-"""An index that is out of range or negative raises IndexError. So does any index of an attribute that has no view yet,
-because its length is 0."""
-
-
-def locate(module: str, suffix: str = ".py") -> Path:
-    return ROOT / (module.replace(".", "/") + suffix)
+SYNTAX_VERSION: Final = (3, 13)
+"""The newest syntax that Cython understands. It takes 3.14's `except A, B:` for `except A as B:`, without a warning."""
+_INLINE_WARNING: Final = "Declarations should not be declared inline"
+"""Cython inlines them nevertheless, and a function in a .py file has no other way to ask for that."""
 
 
 def can_compile() -> bool:
-    """Returns whether a C compiler finds Python's headers. Free-threaded Python has no stable ABI to compile for."""
+    """Returns whether a C compiler finds Python's headers. The compiled modules rely on the GIL."""
     if sysconfig.get_config_var("Py_GIL_DISABLED"):
         return False
     compiler = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc")
@@ -53,14 +57,36 @@ def define_extensions(modules: tuple[str, ...] = MODULES, prefix: str = "") -> l
     return [
         Extension(
             prefix + module,
-            [os.path.relpath(locate(module))],
-            define_macros=[("Py_LIMITED_API", "0x030B0000")],
+            [os.path.relpath(SOURCES.locate(module))],
+            # A view is a struct of 208 bytes. Each call that is not inlined copies it, which can double the time.
+            define_macros=[("CYTHON_INLINE", "inline __attribute__((always_inline))")],
             extra_compile_args=["-O3", "-g0", "-Wno-unused"],
             extra_link_args=["-s"],
-            py_limited_api=True,
         )
         for module in modules
     ]
+
+
+def translate(source: Path, output: Path) -> None:
+    """Translates a module to C, and appends its fingerprint. `source` is relative to the root of the tree."""
+    try:
+        ast.parse((ROOT / source).read_bytes(), source, feature_version=SYNTAX_VERSION)
+    except SyntaxError as error:
+        raise CompileError(f"{error}. Cython needs the syntax of Python 3.{SYNTAX_VERSION[1]}.") from None
+    fingerprint = SOURCES.compute_fingerprint(".".join(source.with_suffix("").parts))
+    with tempfile.TemporaryDirectory(prefix="rocinante-constants-") as constants:
+        for module, text in SOURCES.constants.items():
+            path = Path(constants, *module.split(".")).with_suffix(".pxd")
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(text)
+        cython = [sys.executable, "-m", "cython", "-3", "--directive", ",".join(DIRECTIVES), "--include-dir", constants]
+        command = [*cython, "--output-file", str(output.resolve()), str(source)]
+        result = subprocess.run(command, cwd=ROOT, stderr=subprocess.PIPE, text=True, check=False)
+    sys.stderr.writelines(line for line in result.stderr.splitlines(keepends=True) if _INLINE_WARNING not in line)
+    if result.returncode:
+        raise CompileError(f"Cython cannot translate {source}")
+    with output.open("a") as file:
+        file.write(f'const char rocinante_fingerprint[] = "{fingerprint}";\n')
 
 
 class BuildWithCython(build_ext):
@@ -74,10 +100,6 @@ class BuildWithCython(build_ext):
             self.extensions = []
         super().run()
 
-    def get_ext_filename(self, fullname: str) -> str:
-        # Python 3.15 would add the platform to the suffix, and earlier versions do not import such a file.
-        return fullname.replace(".", "/") + SUFFIX
-
     def build_extensions(self) -> None:
         # A Python that is installed under a custom prefix would add its own library path to every module.
         self.compiler.linker_so = [flag for flag in self.compiler.linker_so if not flag.startswith("-Wl,-rpath")]
@@ -88,26 +110,17 @@ class BuildWithCython(build_ext):
         if source.suffix == ".py":
             translated = Path(self.build_temp, f"{ext.name}.c")
             translated.parent.mkdir(parents=True, exist_ok=True)
-            cython = [sys.executable, "-m", "cython", "-3", "--directive", DIRECTIVES]
-            subprocess.run([*cython, "--output-file", translated.resolve(), source], cwd=ROOT, check=True)
+            translate(source, translated)
             ext.sources = [str(translated)]
         super().build_extension(ext)
 
 
-def hash_inputs(module: str) -> str:
-    inputs = locate(module).read_bytes() + Path(__file__).read_bytes() + version("cython").encode()
-    return hashlib.sha256(inputs).hexdigest()
-
-
 def update_source_tree() -> None:
     """Deletes each compiled module that is outdated or no longer listed, and compiles those that are missing."""
-    STAMPS.mkdir(parents=True, exist_ok=True)
-    hashes = {module: hash_inputs(module) for module in MODULES}
-    stamps = {path.name: path.read_text() for path in STAMPS.iterdir()}
-    current = {locate(module, SUFFIX) for module in MODULES if stamps.get(module) == hashes[module]}
-    for path in set((ROOT / "rocinante").rglob(f"*{SUFFIX}")) - current:
+    for path in SOURCES.find_outdated():
         path.unlink()
-    missing = tuple(module for module in MODULES if not locate(module, SUFFIX).exists())
+    suffix = sysconfig.get_config_var("EXT_SUFFIX")
+    missing = tuple(module for module in MODULES if not SOURCES.locate(module, suffix).exists())
     if not missing:
         return
     if not (extensions := define_extensions(missing)):
@@ -120,8 +133,6 @@ def update_source_tree() -> None:
         command.build_lib = command.build_temp = directory
         command.ensure_finalized()
         command.run()
-    for module in missing:
-        (STAMPS / module).write_text(hashes[module])
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Lists the modules that Cython compiles: byte loops, written in typed Python.
+"""Lists the modules that Cython compiles: byte loops in ordinary Python, with their C types in .pxd files.
 
 `packaging/extensions.py` builds them. Python imports a compiled module in preference to the source file beside it.
 Without one, it runs the source, which gives the same results more slowly."""
@@ -14,6 +14,14 @@ COMPILED_MODULES: Final[tuple[str, ...]] = (
     "rocinante.tables.index",
     "rocinante.tables.slot_writer",
 )
+LAYOUT_MODULES: Final[tuple[str, ...]] = (
+    "rocinante.agents.haproxy.layout",
+    "rocinante.flows.layout",
+    "rocinante.stick_tables.layout",
+    "rocinante.tables.layout",
+)
+"""The modules whose integers are compiled in, wherever a module says `layout.NAME` and its .pxd file cimports `layout`.
+The build runs them without the package, so they may import only the standard library."""
 
 
 def describe_interpreted() -> str:

@@ -8,6 +8,7 @@
 - Failures are printed immediately, so they appear in the output of an interrupted run. The final report adds the
   logs that have changed during the test (see `tests.support.child_logs`).
 - A hanging teardown terminates its process and dumps the stacks of all threads.
+- The run does not start if a compiled module was built from other sources.
 - Leaked processes, namespaces and mounts fail the run (see `tests.support.leaks`).
 """
 
@@ -22,6 +23,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import child_logs, forkserver, hypothesis_profiles, interpreted, leaks, ports, tools
+from tests.support.outdated_modules import find_outdated_modules
 from tests.tools import cpu_time
 
 _RUN_ID = leaks.mark_this_run()
@@ -117,6 +119,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
     A script that starts the tests with `&` leaves SIGINT ignored, so processes that the tests start would not react to
     Ctrl-C."""
+    if "PYTEST_XDIST_WORKER" not in os.environ and (outdated := find_outdated_modules(config.rootpath)):
+        names = ", ".join(str(path.relative_to(config.rootpath)) for path in outdated)
+        raise pytest.UsageError(f"these compiled modules are outdated: {names}. Run `make setup-dev` to compile them.")
     _configs.append(config)
     config.stash[_STDERR] = os.dup(2)
     if log := config.getoption("--cpu-log"):

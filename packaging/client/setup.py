@@ -33,7 +33,6 @@ setup(
     version=runpy.run_path("../../rocinante/version.py")["__version__"],
     cmdclass={"build_py": BuildWithPath, "build_ext": extensions["BuildWithCython"]},
     ext_modules=modules,
-    options={"bdist_wheel": {"py_limited_api": "cp311"}} if modules else {},
     package_dir={"": ".", PLACE: "../.."},
     packages=[f"{PLACE}.{name}" for name in found],
     py_modules=["rocinante"],

@@ -6,77 +6,31 @@ from the network: the protobuf library or the state machine has serialized them,
 the order of the field numbers."""
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final
 
-import cython
 from google.protobuf.message import Message
 
 from rocinante import limits
+from rocinante.flows import layout
 from rocinante.flows.batch import build_batch
 from rocinante.flows.errors import FlowError, check_range
+from rocinante.formats import flow_spans as spans
 
-if cython.compiled:
-    Bytes = cython.typedef(cython.const[cython.uchar][::1])
-    OutBytes = cython.typedef(cython.uchar[::1])
-    Span = cython.struct(start=cython.longlong, size=cython.longlong)
-    Stored = cython.struct(origin=Span, key_bytes=cython.int, value_bytes=cython.int)
-    Endpoint = cython.struct(address=Span, port=cython.ulonglong)
-    Tuple = cython.struct(zone=cython.ulonglong, protocol=cython.ulonglong, source=Endpoint, destination=Endpoint)
-else:
-    Bytes = bytes
-    OutBytes = bytearray
-
-    class Span(NamedTuple):
-        start: int  # an offset in the input
-        size: int  # 0 for an absent field
-
-    class Stored(NamedTuple):
-        origin: Span
-        key_bytes: int
-        value_bytes: int
-
-    class Endpoint(NamedTuple):
-        address: Span
-        port: int
-
-    class Tuple(NamedTuple):
-        zone: int
-        protocol: int
-        source: Endpoint
-        destination: Endpoint
-
-
-KIND_V4 = cython.declare(cython.const[cython.int], 1)
-KIND_V6 = cython.declare(cython.const[cython.int], 2)
-KIND_VARIABLE = cython.declare(cython.const[cython.int], 3)
-HEADER_BYTES = cython.declare(cython.const[cython.int], 12)
-KIND_OFFSET = cython.declare(cython.const[cython.int], 5)
-IN_VARIABLE_BATCH = cython.declare(cython.const[cython.int], 0x80)
-NARROW_BYTES = cython.declare(cython.const[cython.int], 74)
-WIDE_BYTES = cython.declare(cython.const[cython.int], 110)
-REVERSED = cython.declare(cython.const[cython.int], 0x1)
-USER_FLAGS = cython.declare(cython.const[cython.int], 0x1E)
-HAS_BACKEND = cython.declare(cython.const[cython.int], 0x20)
-HAS_REPLY = cython.declare(cython.const[cython.int], 0x40)
-BACKEND_V4 = cython.declare(cython.const[cython.int], 0x80)
-REPLY_V4 = cython.declare(cython.const[cython.int], 0x100)
-KNOWN_FLAGS = cython.declare(cython.const[cython.int], 0x1FF)
-STATE_MAX = cython.declare(cython.const[cython.int], 9)
-LENGTH_DELIMITED = cython.declare(cython.const[cython.int], 2)
-LENGTH_BYTES_MAX = cython.declare(cython.const[cython.int], 3)
-# The size of a FlowRecord message with its length, but without its backend name, application data and origin.
-MESSAGE_BYTES_MAX = cython.declare(cython.const[cython.int], 384)
-# The most by which a response grows in `expand_results`, as a factor. An IPv4 record with a long origin grows most.
-RESULT_GROWTH_MAX = cython.declare(cython.const[cython.int], 6)
+LENGTH_DELIMITED: Final = 2
+LENGTH_BYTES_MAX: Final = 3
+MESSAGE_BYTES_MAX: Final = 384
+"""The size of a FlowRecord message with its length, but without its backend name, application data and origin."""
+RESULT_GROWTH_MAX: Final = 6
+"""The most by which a response grows in `expand_results`, as a factor. An IPv4 record with a long origin grows most."""
 
 
 def encode_batch(request: Message) -> bytes:
     """Returns the `flows` of a PutFlowsRequest or UpdateFlowsRequest as one batch. The request must have no `batch`.
     Raises FlowError with the index of the first invalid flow."""
-    converter: _Converter = _Converter(_serialize(request))
+    converter = _Converter(_serialize(request))
     converter.out = records = bytearray(2 * len(converter.data) + 256)
-    kind: cython.int = 0
-    count: cython.longlong = 0
+    kind = 0
+    count = 0
     while (end := converter.enter(2, len(converter.data))) >= 0:
         if (needed := converter.used + end - converter.position + 256) > len(records):
             converter.out = records = records + bytes(needed)
@@ -84,10 +38,10 @@ def encode_batch(request: Message) -> bytes:
             own_kind = converter.convert_message(end, kind)
         except FlowError as error:
             raise error.at(count) from None
-        if kind in (0, own_kind, KIND_VARIABLE):
+        if kind in (0, own_kind, layout.KIND_VARIABLE):
             kind, count = kind or own_kind, count + 1
         else:  # only the variable kind can mix records, so start again with it
-            kind = KIND_VARIABLE
+            kind = layout.KIND_VARIABLE
             count = 0
             converter.position = 0
             converter.used = 0
@@ -97,8 +51,8 @@ def encode_batch(request: Message) -> bytes:
 def encode_keys(request: Message) -> list[bytes]:
     """Returns the keys for the `tuples` of a GetFlowsRequest or DeleteFlowsRequest. Raises FlowError with the index of
     the first invalid tuple."""
-    converter: _Converter = _Converter(_serialize(request))
-    converter.out = key = bytearray(40)
+    converter = _Converter(_serialize(request))
+    converter.out = key = bytearray(layout.KEY_V6_BYTES)
     keys: list[bytes] = []
     while (end := converter.enter(1, len(converter.data))) >= 0:
         converter.used = 0
@@ -118,13 +72,13 @@ def encode_messages(flows: Sequence[tuple[str, bytes, bytes]]) -> list[bytes]:
         parts.append(key)
         parts.append(value)
         parts.append(origin.encode())
-    converter: _Converter = _Converter(b"".join(parts))
+    converter = _Converter(b"".join(parts))
     converter.out = out = bytearray(2 * max(map(len, parts), default=0) + MESSAGE_BYTES_MAX)
     messages = []
     for i in range(len(flows)):
-        key_bytes: cython.int = len(parts[3 * i])
-        value_bytes: cython.int = len(parts[3 * i + 1])
-        name: Span = Span(start=converter.position + key_bytes + value_bytes, size=len(parts[3 * i + 2]))
+        key_bytes = len(parts[3 * i])
+        value_bytes = len(parts[3 * i + 1])
+        name = spans.Span(start=converter.position + key_bytes + value_bytes, size=len(parts[3 * i + 2]))
         converter.used = 0
         converter.put_message(key_bytes, value_bytes, name)
         converter.position += name.size
@@ -132,14 +86,12 @@ def encode_messages(flows: Sequence[tuple[str, bytes, bytes]]) -> list[bytes]:
     return messages
 
 
-def encode_repeated_field(
-    tag: cython.uchar, origin: str, records: bytes, key_bytes: cython.int, value_bytes: cython.int
-) -> bytes:
+def encode_repeated_field(tag: int, origin: str, records: bytes, key_bytes: int, value_bytes: int) -> bytes:
     """Returns the same messages as a repeated field, for valid records of one width. It creates no object for each."""
     name = origin.encode()
-    converter: _Converter = _Converter(name + records)
-    span: Span = converter.take(len(name))
-    count: cython.longlong = len(records) // (key_bytes + value_bytes)
+    converter = _Converter(name + records)
+    span = converter.take(len(name))
+    count = len(records) // (key_bytes + value_bytes)
     converter.out = out = bytearray(count * (MESSAGE_BYTES_MAX + len(name)))
     for _ in range(count):
         converter.put_integer(tag, 1)
@@ -150,7 +102,7 @@ def encode_repeated_field(
 def expand_results(responses: Sequence[bytes]) -> list[bytes]:
     """Returns serialized UpdateFlowsResponses with `results` in place of `applied` and `packed`. The fields that
     precede those two may follow them instead."""
-    converter: _Converter = _Converter(b"".join(responses))
+    converter = _Converter(b"".join(responses))
     converter.out = out = bytearray(RESULT_GROWTH_MAX * max(map(len, responses), default=0))
     expanded = []
     for response in responses:
@@ -163,12 +115,12 @@ def expand_results(responses: Sequence[bytes]) -> list[bytes]:
 def list_packed_flows(packed: Message) -> list[tuple[str, bytes, bytes] | None]:
     """Returns the (origin, key, value) of each flow in a PackedFlows message, or None for one that was not found."""
     data = packed.SerializeToString()
-    converter: _Converter = _Converter(data)
-    found: Span = converter.begin_packed_flows(len(data))
+    converter = _Converter(data)
+    found = converter.begin_packed_flows(len(data))
     flows: list[tuple[str, bytes, bytes] | None] = [None] * found.size
     for i in range(found.size):
         if marker := converter.data[found.start + i]:
-            flow: Stored = converter.seek_packed_flow(marker)
+            flow = converter.seek_packed_flow(marker)
             origin = data[flow.origin.start : flow.origin.start + flow.origin.size].decode()
             value_start = converter.position + flow.key_bytes
             key = data[converter.position : value_start]
@@ -181,27 +133,23 @@ def _serialize(request: Message) -> bytes:
     return request.SerializeToString()
 
 
-@cython.cfunc
-@cython.inline
-def _check_range(prefix: str, field: str, number: cython.ulonglong, maximum: cython.ulonglong) -> cython.void:
+def _check_range(prefix: str, field: str, number: int, maximum: int) -> None:
     if number > maximum:
         check_range(prefix + field, number, maximum)
 
 
-@cython.final
-@cython.cclass
 class _Converter:
     """Reads `data` from `position` on, and appends to the first `used` bytes of `out`."""
 
-    data: Bytes
-    position: cython.longlong
-    out: OutBytes
-    used: cython.longlong
+    data: bytes
+    position: int
+    out: bytearray
+    used: int
     # In a PackedFlows message: the offsets of the origins and of each batch's next record, and the kind of `batch`.
-    origins: cython.longlong
-    next_fixed: cython.longlong
-    next_variable: cython.longlong
-    fixed_kind: cython.int
+    origins: int
+    next_fixed: int
+    next_variable: int
+    fixed_kind: int
 
     def __init__(self, data: bytes) -> None:
         self.data = data
@@ -210,31 +158,30 @@ class _Converter:
 
     # --- from messages to records
 
-    @cython.cfunc
-    def convert_message(self, end: cython.longlong, batch_kind: cython.int) -> cython.int:
+    def convert_message(self, end: int, batch_kind: int) -> int:
         """Converts a FlowRecord, and returns the batch kind that it needs. `batch_kind` is 0 for the first."""
         if (tuple_end := self.enter(1, end)) < 0:
             raise FlowError("original", "missing")
         original = self.take_tuple("original.", tuple_end)
-        has_reply: cython.bint = (tuple_end := self.enter(2, end)) >= 0
+        has_reply = (tuple_end := self.enter(2, end)) >= 0
         reply = self.take_tuple("reply.", tuple_end) if has_reply else original
         state, flags = self.take_number(3, end), self.take_number(4, end)
         deadline_ms = self.take_number(5, end)
         updated_ms = self.take_number(6, end)
         mark = self.take_number(7, end)
-        has_backend: cython.bint = (backend_end := self.enter(8, end)) >= 0
+        has_backend = (backend_end := self.enter(8, end)) >= 0
         backend = self.take_endpoint(backend_end)
-        backend = Endpoint(address=self.unmap(backend.address), port=backend.port)
+        backend = spans.Endpoint(address=self.unmap(backend.address), port=backend.port)
         name = self.take_bytes(9, end)
         packets, size = self.take_number(10, end), self.take_number(11, end)
         reply_packets, reply_size = self.take_number(12, end), self.take_number(13, end)
         application_data = self.take_bytes(14, end)
         self.position = end
 
-        if state > STATE_MAX:
-            raise FlowError("tcp_state", f"must be between 0 and {STATE_MAX}, got {state}")
-        if flags > KNOWN_FLAGS:
-            raise FlowError("flags", f"0x{flags:x} has unknown bits; known are 0x{KNOWN_FLAGS:x}")
+        if state >= layout.STATE_COUNT:
+            raise FlowError("tcp_state", f"must be between 0 and {layout.STATE_COUNT - 1}, got {state}")
+        if flags > layout.KNOWN_FLAGS:
+            raise FlowError("flags", f"0x{flags:x} has unknown bits; known are 0x{layout.KNOWN_FLAGS:x}")
         if has_backend:
             self.check_endpoint("backend", "", backend)
         if reply.zone != original.zone:
@@ -248,20 +195,22 @@ class _Converter:
             problem = f"must be at most {limits.FLOW_APPLICATION_DATA_BYTES_MAX} bytes, got {application_data.size}"
             raise FlowError("application_data", problem)
 
-        tail_bytes = name.size + application_data.size + 3 if name.size or application_data.size else 0
-        kind: cython.int = KIND_V4 if original.source.address.size == 4 else KIND_V6
-        if tail_bytes or (kind == KIND_V4 and 16 in (backend.address.size, reply.source.address.size)):
-            kind = KIND_VARIABLE
-        is_framed: cython.bint = KIND_VARIABLE in (kind, batch_kind)
-        width: cython.int = 16 if is_framed or kind == KIND_V6 else 4
+        tail_bytes = (
+            name.size + application_data.size + layout.TAIL_BYTES_MIN if name.size or application_data.size else 0
+        )
+        kind = layout.KIND_V4 if original.source.address.size == 4 else layout.KIND_V6
+        if tail_bytes or (kind == layout.KIND_V4 and 16 in (backend.address.size, reply.source.address.size)):
+            kind = layout.KIND_VARIABLE
+        is_framed = layout.KIND_VARIABLE in (kind, batch_kind)
+        width = 16 if is_framed or kind == layout.KIND_V6 else 4
         if is_framed:
             self.put_integer(8 + 2 * original.source.address.size, 1)
-            self.put_integer(WIDE_BYTES + tail_bytes, 2)
-        flags = flags & USER_FLAGS | (REVERSED if self.put_key(original) else 0)
+            self.put_integer(layout.WIDE_BYTES + tail_bytes, 2)
+        flags = flags & layout.USER_FLAGS | (layout.REVERSED if self.put_key(original) else 0)
         if has_backend:
-            flags |= HAS_BACKEND | (BACKEND_V4 if backend.address.size < width else 0)
+            flags |= layout.HAS_BACKEND | (layout.BACKEND_V4 if backend.address.size < width else 0)
         if has_reply:
-            flags |= HAS_REPLY | (REPLY_V4 if reply.source.address.size < width else 0)
+            flags |= layout.HAS_REPLY | (layout.REPLY_V4 if reply.source.address.size < width else 0)
         self.put_integer(deadline_ms, 8)
         self.put_integer(updated_ms, 8)
         self.put_integer(mark << 32 | flags << 16 | state << 8, 8)
@@ -271,7 +220,7 @@ class _Converter:
         self.put_integer(reply_size, 8)
         self.put_padded(backend.address, width)
         self.put_integer(backend.port, 2)
-        absent = Endpoint(address=Span(start=0, size=0), port=0)
+        absent = spans.Endpoint(address=spans.Span(start=0, size=0), port=0)
         self.put_endpoints(reply.source if has_reply else absent, reply.destination if has_reply else absent, width)
         if tail_bytes:
             self.put_integer(name.size, 1)
@@ -280,8 +229,7 @@ class _Converter:
             self.put_padded(application_data, application_data.size)
         return kind
 
-    @cython.cfunc
-    def take_tuple(self, prefix: str, end: cython.longlong) -> Tuple:
+    def take_tuple(self, prefix: str, end: int) -> spans.Tuple:
         """Reads and validates the fields of a Tuple. `prefix` precedes their names in an error."""
         zone, protocol = self.take_number(1, end), self.take_number(2, end)
         source = self.take_endpoint(self.enter(3, end))
@@ -300,44 +248,40 @@ class _Converter:
             )
         return flow
 
-    @cython.cfunc
-    def check_endpoint(self, prefix: str, field: str, endpoint: Endpoint) -> cython.void:
+    def check_endpoint(self, prefix: str, field: str, endpoint: spans.Endpoint) -> None:
         if endpoint.address.size not in (4, 16):
             problem = f"has {endpoint.address.size} bytes; an address must have 4 or 16"
             raise FlowError(f"{prefix}{field}.address", problem)
         if endpoint.port > 0xFFFF:
             check_range(f"{prefix}{field}.port", endpoint.port, 0xFFFF)
 
-    @cython.cfunc
-    def take_endpoint(self, end: cython.longlong) -> Endpoint:
+    def take_endpoint(self, end: int) -> spans.Endpoint:
         address = self.take_bytes(1, end)
-        return Endpoint(address=address, port=self.take_number(2, end))
+        return spans.Endpoint(address=address, port=self.take_number(2, end))
 
-    @cython.cfunc
-    def put_key(self, flow: Tuple) -> cython.bint:
+    def put_key(self, flow: spans.Tuple) -> bool:
         """Appends the key of a valid tuple. Returns whether its endpoints had to be swapped."""
-        width: cython.int = flow.source.address.size
-        order: cython.int = (flow.source.port > flow.destination.port) - (flow.source.port < flow.destination.port)
+        width = flow.source.address.size
+        order = (flow.source.port > flow.destination.port) - (flow.source.port < flow.destination.port)
         for i in range(width - 1, -1, -1):
-            first: cython.int = self.data[flow.source.address.start + i]
+            first = self.data[flow.source.address.start + i]
             order = first - self.data[flow.destination.address.start + i] or order
-        self.put_integer(flow.zone << 16 | (0x400 if width == 4 else 0x600) | flow.protocol, 4)
+        family = layout.FAMILY_V4 if width == 4 else layout.FAMILY_V6
+        self.put_integer(flow.zone << 16 | family << 8 | flow.protocol, 4)
         if order > 0:
             self.put_endpoints(flow.destination, flow.source, width)
         else:
             self.put_endpoints(flow.source, flow.destination, width)
         return order > 0
 
-    @cython.cfunc
-    def put_endpoints(self, first: Endpoint, second: Endpoint, width: cython.int) -> cython.void:
+    def put_endpoints(self, first: spans.Endpoint, second: spans.Endpoint, width: int) -> None:
         self.put_padded(first.address, width)
         self.put_padded(second.address, width)
         self.put_integer(first.port << 16 | second.port, 4)
 
     # --- from records to messages
 
-    @cython.cfunc
-    def expand_response(self, end: cython.longlong) -> cython.void:
+    def expand_response(self, end: int) -> None:
         """Converts an UpdateFlowsResponse."""
         for field in range(1, 4):
             self.put_number_field(field, self.take_number(field, end))
@@ -356,29 +300,27 @@ class _Converter:
         self.put_padded(rest, rest.size)
         self.position = end
 
-    @cython.cfunc
-    def begin_packed_flows(self, end: cython.longlong) -> Span:
+    def begin_packed_flows(self, end: int) -> spans.Span:
         """Reads a PackedFlows message, and returns its field `found`."""
         found = self.take_bytes(1, end)
         self.origins = self.position
         while (origin_end := self.enter(2, end)) >= 0:
             self.position = origin_end
         batch = self.take_bytes(3, end)
-        self.fixed_kind = self.data[batch.start + KIND_OFFSET] if batch.size else 0
-        self.next_fixed = batch.start + HEADER_BYTES
-        self.next_variable = self.take_bytes(4, end).start + HEADER_BYTES
+        self.fixed_kind = self.data[batch.start + layout.KIND_OFFSET] if batch.size else 0
+        self.next_fixed = batch.start + layout.HEADER_BYTES
+        self.next_variable = self.take_bytes(4, end).start + layout.HEADER_BYTES
         return found
 
-    @cython.cfunc
-    def seek_packed_flow(self, marker: cython.int) -> Stored:
+    def seek_packed_flow(self, marker: int) -> spans.Stored:
         """Moves to the key of the next flow that was found. `marker` is its byte in `found`."""
         self.position = self.origins
         origin = self.take_bytes(2, len(self.data))
-        for _ in range(1, marker % IN_VARIABLE_BATCH):
+        for _ in range(1, marker % layout.VARIABLE_RECORD_FLAG):
             origin = self.take_bytes(2, len(self.data))
-        key_bytes: cython.int = 16 if self.fixed_kind == KIND_V4 else 40
-        value_bytes: cython.int = NARROW_BYTES if self.fixed_kind == KIND_V4 else WIDE_BYTES
-        if marker & IN_VARIABLE_BATCH:
+        key_bytes = layout.KEY_V4_BYTES if self.fixed_kind == layout.KIND_V4 else layout.KEY_V6_BYTES
+        value_bytes = layout.NARROW_BYTES if self.fixed_kind == layout.KIND_V4 else layout.WIDE_BYTES
+        if marker & layout.VARIABLE_RECORD_FLAG:
             self.position = self.next_variable
             key_bytes = self.take_integer(1)
             value_bytes = self.take_integer(2)
@@ -386,17 +328,15 @@ class _Converter:
         else:
             self.position = self.next_fixed
             self.next_fixed += key_bytes + value_bytes
-        return Stored(origin=origin, key_bytes=key_bytes, value_bytes=value_bytes)
+        return spans.Stored(origin=origin, key_bytes=key_bytes, value_bytes=value_bytes)
 
-    @cython.cfunc
-    def put_message(self, key_bytes: cython.int, value_bytes: cython.int, origin: Span) -> cython.void:
+    def put_message(self, key_bytes: int, value_bytes: int, origin: spans.Span) -> None:
         """Converts a record, and puts the length in front of its message."""
         content = self.put_integer(0, LENGTH_BYTES_MAX)
         self.convert_record(key_bytes, value_bytes, origin)
         self.end_message(content)
 
-    @cython.cfunc
-    def end_message(self, content: cython.longlong) -> cython.void:
+    def end_message(self, content: int) -> None:
         """Replaces the `LENGTH_BYTES_MAX` bytes before the offset `content` with the length of what follows them."""
         size = self.used - content
         self.used = content - LENGTH_BYTES_MAX
@@ -405,8 +345,7 @@ class _Converter:
             self.out[start + i] = self.out[content + i]
         self.used = start + size
 
-    @cython.cfunc
-    def convert_record(self, key_bytes: cython.int, value_bytes: cython.int, origin: Span) -> cython.void:
+    def convert_record(self, key_bytes: int, value_bytes: int, origin: spans.Span) -> None:
         """Converts a key and its value to a FlowRecord."""
         zone = self.take_integer(2)
         protocol = self.take_integer(2) & 0xFF
@@ -417,24 +356,26 @@ class _Converter:
         flags, state = self.take_integer(2), self.take_integer(2) >> 8
         packets, size = self.take_integer(8), self.take_integer(8)
         reply_packets, reply_size = self.take_integer(8), self.take_integer(8)
-        width: cython.int = 4 if value_bytes == NARROW_BYTES else 16
-        address = self.take_address(width, flags & BACKEND_V4)
-        backend = Endpoint(address=self.unmap(address), port=self.take_integer(2))
-        reply = self.take_endpoints(zone, protocol, width, flags & REPLY_V4)
-        name = self.take(self.take_integer(1) if value_bytes > WIDE_BYTES else 0)
-        application_data = self.take(self.take_integer(2) if value_bytes > WIDE_BYTES else 0)
-        if flags & REVERSED:
-            original = Tuple(zone=zone, protocol=protocol, source=original.destination, destination=original.source)
+        width = 4 if value_bytes == layout.NARROW_BYTES else 16
+        address = self.take_address(width, flags & layout.BACKEND_V4)
+        backend = spans.Endpoint(address=self.unmap(address), port=self.take_integer(2))
+        reply = self.take_endpoints(zone, protocol, width, flags & layout.REPLY_V4)
+        name = self.take(self.take_integer(1) if value_bytes > layout.WIDE_BYTES else 0)
+        application_data = self.take(self.take_integer(2) if value_bytes > layout.WIDE_BYTES else 0)
+        if flags & layout.REVERSED:
+            original = spans.Tuple(
+                zone=zone, protocol=protocol, source=original.destination, destination=original.source
+            )
 
         self.put_tuple_field(1, original)
-        if flags & HAS_REPLY:
+        if flags & layout.HAS_REPLY:
             self.put_tuple_field(2, reply)
         self.put_number_field(3, state)
-        self.put_number_field(4, flags & USER_FLAGS)
+        self.put_number_field(4, flags & layout.USER_FLAGS)
         self.put_number_field(5, deadline_ms)
         self.put_number_field(6, updated_ms)
         self.put_number_field(7, mark)
-        if flags & HAS_BACKEND:
+        if flags & layout.HAS_BACKEND:
             self.put_endpoint_field(8, backend)
         self.put_bytes_field(9, name)
         self.put_number_field(10, packets)
@@ -445,31 +386,27 @@ class _Converter:
         self.put_bytes_field(15, origin)
         self.put_id_field(16, original)
 
-    @cython.cfunc
-    def put_id_field(self, field: cython.int, flow: Tuple) -> cython.void:
+    def put_id_field(self, field: int, flow: spans.Tuple) -> None:
         """Appends the key of a tuple in hexadecimal."""
         key_bytes = 8 + 2 * flow.source.address.size
         self.put_varint(field << 3 | LENGTH_DELIMITED)
         start = self.put_varint(2 * key_bytes)
         self.put_key(flow)
         for i in range(2 * key_bytes - 1, -1, -1):  # backward, because the digits overwrite the key
-            digit: cython.int = self.out[start + (i >> 1)] >> (0 if i & 1 else 4) & 0xF
+            digit = self.out[start + (i >> 1)] >> (0 if i & 1 else 4) & 0xF
             self.out[start + i] = digit + (0x30 if digit < 10 else 0x61 - 10)
         self.used = start + 2 * key_bytes
 
-    @cython.cfunc
-    def take_address(self, width: cython.int, is_ipv4: cython.bint) -> Span:
-        return Span(start=self.take(width).start, size=4 if is_ipv4 else width)
+    def take_address(self, width: int, is_ipv4: int) -> spans.Span:
+        return spans.Span(start=self.take(width).start, size=4 if is_ipv4 else width)
 
-    @cython.cfunc
-    def take_endpoints(self, zone: cython.int, protocol: cython.int, width: cython.int, is_ipv4: cython.bint) -> Tuple:
+    def take_endpoints(self, zone: int, protocol: int, width: int, is_ipv4: int) -> spans.Tuple:
         first, second = self.take_address(width, is_ipv4), self.take_address(width, is_ipv4)
-        source = Endpoint(address=first, port=self.take_integer(2))
-        destination = Endpoint(address=second, port=self.take_integer(2))
+        source = spans.Endpoint(address=first, port=self.take_integer(2))
+        destination = spans.Endpoint(address=second, port=self.take_integer(2))
         return self.build_tuple(zone, protocol, source, destination)
 
-    @cython.cfunc
-    def put_tuple_field(self, field: cython.int, flow: Tuple) -> cython.void:
+    def put_tuple_field(self, field: int, flow: spans.Tuple) -> None:
         start = self.begin_short_message(field)
         self.put_number_field(1, flow.zone)
         self.put_number_field(2, flow.protocol)
@@ -477,8 +414,7 @@ class _Converter:
         self.put_endpoint_field(4, flow.destination)
         self.out[start - 1] = self.used - start
 
-    @cython.cfunc
-    def put_endpoint_field(self, field: cython.int, endpoint: Endpoint) -> cython.void:
+    def put_endpoint_field(self, field: int, endpoint: spans.Endpoint) -> None:
         start = self.begin_short_message(field)
         self.put_bytes_field(1, endpoint.address)
         self.put_number_field(2, endpoint.port)
@@ -486,33 +422,29 @@ class _Converter:
 
     # --- IPv4-mapped addresses
 
-    @cython.cfunc
-    def unmap(self, address: Span) -> Span:
-        is_mapped: cython.bint = address.size == 16
+    def unmap(self, address: spans.Span) -> spans.Span:
+        is_mapped = address.size == 16
         for i in range(12 if is_mapped else 0):
             is_mapped &= self.data[address.start + i] == (0 if i < 10 else 0xFF)
-        return Span(start=address.start + 12, size=4) if is_mapped else address
+        return spans.Span(start=address.start + 12, size=4) if is_mapped else address
 
-    @cython.cfunc
-    def build_tuple(self, zone: cython.uint, protocol: cython.uint, source: Endpoint, destination: Endpoint) -> Tuple:
+    def build_tuple(self, zone: int, protocol: int, source: spans.Endpoint, destination: spans.Endpoint) -> spans.Tuple:
         first, second = self.unmap(source.address), self.unmap(destination.address)
         if first.size == 4 and second.size == 4:
-            source = Endpoint(address=first, port=source.port)
-            destination = Endpoint(address=second, port=destination.port)
-        return Tuple(zone=zone, protocol=protocol, source=source, destination=destination)
+            source = spans.Endpoint(address=first, port=source.port)
+            destination = spans.Endpoint(address=second, port=destination.port)
+        return spans.Tuple(zone=zone, protocol=protocol, source=source, destination=destination)
 
     # --- protobuf fields. A reading function takes the end of the enclosing message.
 
-    @cython.cfunc
-    def take_tag(self, tag: cython.int, end: cython.longlong) -> cython.bint:
-        is_next: cython.bint = self.position < end and self.data[self.position] == tag
+    def take_tag(self, tag: int, end: int) -> bool:
+        is_next = self.position < end and self.data[self.position] == tag
         self.position += is_next
         return is_next
 
-    @cython.cfunc
-    def take_varint(self) -> cython.ulonglong:
-        number: cython.ulonglong = 0
-        shift: cython.int = 0
+    def take_varint(self) -> int:
+        number = 0
+        shift = 0
         while True:
             byte = self.take_integer(1)
             number |= (byte & 0x7F) << shift
@@ -520,76 +452,61 @@ class _Converter:
             if byte < 0x80:
                 return number
 
-    @cython.cfunc
-    def take_number(self, field: cython.int, end: cython.longlong) -> cython.ulonglong:
+    def take_number(self, field: int, end: int) -> int:
         return self.take_varint() if self.take_tag(field << 3, end) else 0
 
-    @cython.cfunc
-    def take_bytes(self, field: cython.int, end: cython.longlong) -> Span:
+    def take_bytes(self, field: int, end: int) -> spans.Span:
         return self.take(self.take_varint() if self.take_tag(field << 3 | LENGTH_DELIMITED, end) else 0)
 
-    @cython.cfunc
-    @cython.exceptval(-2, check=False)
-    def enter(self, field: cython.int, end: cython.longlong) -> cython.longlong:
+    def enter(self, field: int, end: int) -> int:
         """Moves into a message field and returns its end, or -1 if it is absent."""
         if not self.take_tag(field << 3 | LENGTH_DELIMITED, end):
             return -1
-        size: cython.longlong = self.take_varint()
+        size = self.take_varint()
         return self.position + size
 
-    @cython.cfunc
-    def put_varint(self, number: cython.ulonglong) -> cython.longlong:
+    def put_varint(self, number: int) -> int:
         while number >= 0x80:
             self.put_integer(number & 0x7F | 0x80, 1)
             number >>= 7
         return self.put_integer(number, 1)
 
-    @cython.cfunc
-    def put_number_field(self, field: cython.int, number: cython.ulonglong) -> cython.void:
+    def put_number_field(self, field: int, number: int) -> None:
         if number:
             self.put_varint(field << 3)
             self.put_varint(number)
 
-    @cython.cfunc
-    def put_bytes_field(self, field: cython.int, content: Span) -> cython.void:
+    def put_bytes_field(self, field: int, content: spans.Span) -> None:
         if content.size:
             self.put_varint(field << 3 | LENGTH_DELIMITED)
             self.put_varint(content.size)
             self.put_padded(content, content.size)
 
-    @cython.cfunc
-    def begin_short_message(self, field: cython.int) -> cython.longlong:
+    def begin_short_message(self, field: int) -> int:
         """Appends a tag and one byte for a length. Returns the offset of the message's content."""
         return self.put_integer((field << 3 | LENGTH_DELIMITED) << 8, 2)
 
     # --- bytes and big-endian integers. A writing function may return the new value of `used`.
 
-    @cython.cfunc
-    @cython.inline
-    def take(self, size: cython.longlong) -> Span:
+    def take(self, size: int) -> spans.Span:
         self.position += size
-        return Span(start=self.position - size, size=size)
+        return spans.Span(start=self.position - size, size=size)
 
-    @cython.cfunc
-    @cython.inline
-    def take_integer(self, size: cython.int) -> cython.ulonglong:
-        number: cython.ulonglong = 0
+    def take_integer(self, size: int) -> int:
+        number = 0
         for i in range(size):
             number = number << 8 | self.data[self.position + i]
         self.position += size
         return number
 
-    @cython.cfunc
-    @cython.inline
-    def put_integer(self, number: cython.ulonglong, size: cython.int) -> cython.longlong:
+    def put_integer(self, number: int, size: int) -> int:
         start = self.used
         for i in range(size):
             self.out[start + i] = number >> 8 * (size - 1 - i) & 0xFF
         self.used = start + size
         return self.used
 
-    @cython.cfunc
-    def put_padded(self, content: Span, size: cython.longlong) -> cython.void:
+    def put_padded(self, content: spans.Span, size: int) -> None:
         start = self.used
         for i in range(size):
             self.out[start + i] = self.data[content.start + i] if i < content.size else 0

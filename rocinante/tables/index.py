@@ -17,76 +17,51 @@ ports of one client, fall into only a few pages for one secret in several hundre
 
 from array import array
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
-import cython
 import numpy as np
 from numpy.typing import NDArray
 
-if cython.compiled:
-    Words = cython.typedef(cython.const[cython.ulonglong][::1])
-    OutWords = cython.typedef(cython.ulonglong[::1])
-    Cells = cython.typedef(cython.const[cython.uint][::1])
-    OutCells = cython.typedef(cython.uint[::1])
-    Rows = cython.typedef(cython.longlong[::1])
-else:
-    Words = memoryview
-    OutWords = memoryview
-    Cells = memoryview
-    OutCells = memoryview
-    Rows = memoryview
+from rocinante.tables import layout
 
-BUCKET_SLOTS = cython.declare(cython.const[cython.int], 8)
-BUCKET_CELLS = cython.declare(cython.const[cython.int], 16)
-PAGE_BUCKETS = cython.declare(cython.const[cython.int], 128)
-PAGE_CELLS = cython.declare(cython.const[cython.int], 2048)
-# The average number of rows per page. The fullest pages average 1 / ln 2 times as many, which fills 78 % of the slots.
-PAGE_ROWS = cython.declare(cython.const[cython.int], 552)
-PAGES_MIN = cython.declare(cython.const[cython.int], 64)
-REMOVALS_PER_SWEEP = cython.declare(cython.const[cython.int], 128)
-BLOCK_KEYS = cython.declare(cython.const[cython.int], 64)
-EMPTY = cython.declare(cython.const[cython.uint], 0)
-TOMBSTONE = cython.declare(cython.const[cython.uint], 0xFFFFFFFF)
-LOW_BITS = cython.declare(cython.const[cython.ulonglong], 0xFFFFFFFF)
+_IS_COMPILED: Final = not __file__.endswith(".py")
 
 
 def count_index_cells(capacity: int) -> int:
     """Returns the length of the bucket array for `capacity` rows. It is twice the expected length, in case pages must
     be split early."""
-    return 2 * (capacity // PAGE_ROWS + PAGES_MIN) * PAGE_CELLS
+    return 2 * (capacity // layout.PAGE_ROWS + layout.PAGES_MIN) * layout.PAGE_CELLS
 
 
 def estimate_index_bytes(rows: int) -> int:
     """Returns the size of the used part of the bucket array for this many rows, with one page to spare."""
-    return (rows // PAGE_ROWS + 2) * PAGE_CELLS * 4
+    return (rows // layout.PAGE_ROWS + 2) * layout.PAGE_CELLS * 4
 
 
-@cython.final
-@cython.cclass
 class HashIndex:
     """Maps keys to rows. Several keys are passed concatenated.
 
     No thread may use the index while another changes it. While another process changes the arrays, a lookup may return
     a wrong row, and must be repeated."""
 
-    _keys: Words
-    _cells: Cells
-    _out_keys: OutWords
-    _out_cells: OutCells
-    _secrets: Words
-    _old_page: OutCells
+    _keys: memoryview
+    _cells: memoryview
+    _out_keys: memoryview
+    _out_cells: memoryview
+    _secrets: memoryview
+    _old_page: memoryview
     _key_buffer: Any
-    _key_words: Words
-    _is_writable: cython.bint
-    _width: cython.longlong
-    _capacity: cython.longlong
-    _level: cython.int
-    _split: cython.longlong
-    _count: cython.longlong
-    _tombstones: cython.longlong
-    _removals: cython.longlong
-    _sweep_page: cython.longlong
-    _loaded: cython.uint
+    _key_words: memoryview
+    _is_writable: bool
+    _width: int
+    _capacity: int
+    _level: int
+    _split: int
+    _count: int
+    _tombstones: int
+    _removals: int
+    _sweep_page: int
+    _loaded: int
 
     def __init__(self, keys: Any, buckets: Any, secrets: bytes) -> None:
         """Creates an index over `keys`, the keys by row, to which it also writes unless that array is read-only.
@@ -100,7 +75,7 @@ class HashIndex:
         self._is_writable = not key_view.readonly
         if self._is_writable:
             self._out_keys, self._out_cells = key_view, cell_view
-            self._old_page = memoryview(array("I", bytes(4 * PAGE_CELLS)))
+            self._old_page = memoryview(array("I", bytes(4 * layout.PAGE_CELLS)))
         self._width = len(secrets) // 16
         self._key_buffer = memoryview(bytearray(8 * self._width))
         self._key_words = self._key_buffer.cast("Q")
@@ -110,7 +85,7 @@ class HashIndex:
     @property
     def used_bytes(self) -> int:
         """The size of the part of the bucket array that occupies memory."""
-        return self._count_pages() * PAGE_CELLS * 4
+        return self._count_pages() * layout.PAGE_CELLS * 4
 
     @property
     def counts(self) -> Sequence[int]:
@@ -120,7 +95,7 @@ class HashIndex:
     @counts.setter
     def counts(self, counts: Sequence[int]) -> None:
         level, split, tombstones, sweep_page, removals, count = counts
-        if not 0 <= split < 1 << level or ((1 << level) + split) * PAGE_CELLS > len(self._cells):
+        if not 0 <= split < 1 << level or ((1 << level) + split) * layout.PAGE_CELLS > len(self._cells):
             raise ValueError("invalid counts for this index")
         self._level = level
         self._split = split
@@ -129,9 +104,7 @@ class HashIndex:
         self._removals = removals
         self._count = count
 
-    @cython.cfunc
-    @cython.inline
-    def _count_pages(self) -> cython.longlong:
+    def _count_pages(self) -> int:
         return (1 << self._level) + self._split
 
     # --- lookups
@@ -140,7 +113,7 @@ class HashIndex:
         """Returns the row of a key, or -1."""
         if len(key) != 8 * self._width:
             return -1
-        if cython.compiled:  # no other thread runs meanwhile, and a new view would cost more than the lookup
+        if _IS_COMPILED:  # no other thread runs meanwhile, and a new view would cost more than the lookup
             self._key_buffer[:] = key
             row = self._find_row(self._key_words, 0)
         else:
@@ -149,31 +122,30 @@ class HashIndex:
 
     def find(self, keys: bytes) -> NDArray[np.int64]:
         """Returns the row of each key, or -1."""
-        words: Words = memoryview(keys).cast("Q")
+        words = memoryview(keys).cast("Q")
         rows = np.empty(len(words) // self._width, np.int64)
         self._find_all(words, rows.data)
         return rows
 
-    @cython.cfunc
-    def _find_all(self, words: Words, rows: Rows) -> cython.longlong:
+    def _find_all(self, words: memoryview, rows: memoryview) -> int:
         """Writes the row of each key, or -1, and returns the number of missing keys.
 
         In a large table, a lookup waits for memory twice. Each of these steps has a short loop of its own over a block
         of keys, so that the CPU overlaps the waits."""
         if len(words) != len(rows) * self._width:
             raise ValueError("the keys have the wrong size")
-        missing: cython.longlong = 0
-        first: cython.longlong = 0
-        loaded: cython.uint = 0
+        missing = 0
+        first = 0
+        loaded = 0
         while first < len(rows):
-            stop = min(first + BLOCK_KEYS, len(rows))
+            stop = min(first + layout.BLOCK_KEYS, len(rows))
             for i in range(first, stop):
                 tag = self._hash(words, i)
-                rows[i] = self._locate(tag) // BUCKET_CELLS << 32 | tag
+                rows[i] = self._locate(tag) // layout.BUCKET_CELLS << 32 | tag
             for i in range(first, stop):
-                loaded |= self._cells[(rows[i] >> 32) * BUCKET_CELLS]
+                loaded |= self._cells[(rows[i] >> 32) * layout.BUCKET_CELLS]
             for i in range(first, stop):
-                rows[i] = self._guess_row((rows[i] >> 32) * BUCKET_CELLS, rows[i] & LOW_BITS)
+                rows[i] = self._guess_row((rows[i] >> 32) * layout.BUCKET_CELLS, rows[i] & layout.LOW_BITS)
             for i in range(first, stop):
                 loaded |= self._keys[max(rows[i], 0) * self._width] & 1
             for i in range(first, stop):
@@ -184,87 +156,78 @@ class HashIndex:
         self._loaded = loaded  # keeps the compiler from removing the loads
         return missing
 
-    @cython.cfunc
-    @cython.inline
-    def _guess_row(self, bucket: cython.longlong, tag: cython.longlong) -> cython.longlong:
+    def _guess_row(self, bucket: int, tag: int) -> int:
         """Returns a row that has this tag in this bucket, -1 if the key is certainly missing, or else 0. The loop has
         no branch that depends on the data."""
-        row: cython.longlong = -1
-        has_empty: cython.bint = False
-        for cell in range(bucket, bucket + BUCKET_SLOTS):
-            stored: cython.longlong = self._cells[cell + BUCKET_SLOTS]
+        row = -1
+        has_empty = False
+        for cell in range(bucket, bucket + layout.BUCKET_SLOTS):
+            stored = self._cells[cell + layout.BUCKET_SLOTS]
             row = max(row, (stored + 1) * (self._cells[cell] == tag) - 1)
-            has_empty |= self._cells[cell] == EMPTY
+            has_empty |= self._cells[cell] == layout.EMPTY
         return min(max(row, -1 if has_empty else 0), self._capacity - 1)
 
-    @cython.cfunc
-    @cython.inline
-    def _hash(self, words: Words, i: cython.longlong) -> cython.longlong:
+    def _hash(self, words: memoryview, i: int) -> int:
         """Returns the tag of key `i`: pair-multiply-shift, mixed, and skewed towards the pages that are split first."""
-        total: cython.ulonglong = 0
+        total = 0
         for j in range(self._width):
             word = words[i * self._width + j]
-            total += ((word >> 32) + self._secrets[2 * j]) * ((word & LOW_BITS) + self._secrets[2 * j + 1])
-        tag: cython.ulonglong = total >> 32 & LOW_BITS
-        tag = (tag ^ tag >> 16) * cython.cast(cython.uint, 0x9E3779B1) & LOW_BITS
+            total += ((word >> 32) + self._secrets[2 * j]) * ((word & layout.LOW_BITS) + self._secrets[2 * j + 1])
+        tag = total >> 32 & layout.LOW_BITS
+        tag = (tag ^ tag >> 16) * layout.MIX_FACTOR & layout.LOW_BITS
         tag ^= tag >> 16
-        slope: cython.ulonglong = (tag * 0x14189375 >> 32) + 0x3A1CAC08
-        slope = (tag * slope >> 32) + cython.cast(cython.uint, 0xB1CAC083)
-        skewed: cython.longlong = tag * slope >> 32 & LOW_BITS
-        return skewed + (skewed == EMPTY) - (skewed == TOMBSTONE)
+        slope = (tag * layout.SKEW_CUBIC >> 32) + layout.SKEW_QUADRATIC
+        slope = (tag * slope >> 32) + layout.SKEW_LINEAR
+        skewed = tag * slope >> 32 & layout.LOW_BITS
+        return skewed + (skewed == layout.EMPTY) - (skewed == layout.TOMBSTONE)
 
-    @cython.cfunc
-    @cython.inline
-    def _locate(self, tag: cython.longlong) -> cython.longlong:
+    def _locate(self, tag: int) -> int:
         """Returns the first cell of the bucket at which probing starts."""
-        is_split: cython.int = tag >> (32 - self._level) < self._split
-        page: cython.longlong = _locate_page(tag, self._level + is_split)
-        return page * PAGE_CELLS + (tag & (PAGE_BUCKETS - 1)) * BUCKET_CELLS
+        is_split = tag >> (32 - self._level) < self._split
+        page = _locate_page(tag, self._level + is_split)
+        return page * layout.PAGE_CELLS + (tag & (layout.PAGE_BUCKETS - 1)) * layout.BUCKET_CELLS
 
-    @cython.cfunc
-    def _find_row(self, words: Words, i: cython.longlong) -> cython.longlong:
+    def _find_row(self, words: memoryview, i: int) -> int:
         cell = self._probe(words, i, self._hash(words, i))
-        return cython.cast(cython.longlong, self._cells[cell + BUCKET_SLOTS]) if cell >= 0 else -1
+        if cell < 0:
+            return -1
+        return self._cells[cell + layout.BUCKET_SLOTS]
 
-    @cython.cfunc
-    @cython.exceptval(-2, check=False)
-    def _probe(self, words: Words, i: cython.longlong, tag: cython.longlong) -> cython.longlong:
+    def _probe(self, words: memoryview, i: int, tag: int) -> int:
         """Returns the cell that has the tag of key `i`, or -1."""
         bucket = self._locate(tag)
-        for _ in range(PAGE_BUCKETS):
-            has_empty: cython.bint = False
-            for cell in range(bucket, bucket + BUCKET_SLOTS):
-                if self._cells[cell] == tag and self._has_key(self._cells[cell + BUCKET_SLOTS], words, i):
+        for _ in range(layout.PAGE_BUCKETS):
+            has_empty = False
+            for cell in range(bucket, bucket + layout.BUCKET_SLOTS):
+                if self._cells[cell] == tag and self._has_key(self._cells[cell + layout.BUCKET_SLOTS], words, i):
                     return cell
-                has_empty |= self._cells[cell] == EMPTY
+                has_empty |= self._cells[cell] == layout.EMPTY
             if has_empty:
                 break
             bucket = _next_bucket(bucket)
         return -1
 
-    @cython.cfunc
-    @cython.inline
-    def _has_key(self, row: cython.longlong, words: Words, i: cython.longlong) -> cython.bint:
+    def _has_key(self, row: int, words: memoryview, i: int) -> bool:
         if row >= self._capacity:  # another process is writing
             return False
-        differences: cython.ulonglong = 0
+        differences = 0
         for j in range(self._width):
             differences |= self._keys[row * self._width + j] ^ words[i * self._width + j]
         return not differences
 
-    def search(self, first: cython.longlong, stop: cython.longlong, patterns: bytes) -> NDArray[np.int64]:
+    def search(self, first: int, stop: int, patterns: bytes) -> NDArray[np.int64]:
         """Returns the rows from `first` to `stop` - 1 whose key matches any pattern, including free rows. A pattern is
         a key followed by a mask of the bits that must be equal."""
-        words: Words = memoryview(patterns).cast("Q")
+        words = memoryview(patterns).cast("Q")
         matches = np.empty(stop - first, np.int64)
-        rows: Rows = matches.data
+        rows = matches.data
         width = self._width
-        pattern_count: cython.longlong = len(words) // (2 * width)
-        count: cython.longlong = 0
+        pattern_count = len(words) // (2 * width)
+        count = 0
         for row in range(first, stop):
-            is_match: cython.bint = False
+            is_match = False
             for pattern in range(pattern_count):
-                differences: cython.ulonglong = 0
+                differences = 0
                 for j in range(width):
                     start = 2 * pattern * width + j
                     differences |= (self._keys[row * width + j] ^ words[start]) & words[start + width]
@@ -275,7 +238,7 @@ class HashIndex:
 
     # --- changes
 
-    def find_or_add(self, keys: bytes, free: Any, first: cython.longlong) -> tuple[NDArray[np.int64], int, list[int]]:
+    def find_or_add(self, keys: bytes, free: Any, first: int) -> tuple[NDArray[np.int64], int, list[int]]:
         """Returns the row of each key, the number of rows allocated, and the surplus rows among them.
 
         Each missing key gets a row from the end of `free` (uint32), and then consecutive rows from `first`. If such a
@@ -284,9 +247,9 @@ class HashIndex:
         Raises MemoryError, after adding some keys, if more keys share one tag than a page has slots. Only an attacker
         who knows the secrets can cause that."""
         self._check_writable()
-        words: Words = memoryview(keys).cast("Q")
+        words = memoryview(keys).cast("Q")
         result = np.empty(len(words) // self._width, np.int64)
-        rows: Rows = result.data
+        rows = result.data
         surplus: list[int] = []
         if missing := self._find_all(words, rows):
             count = self._count
@@ -297,25 +260,21 @@ class HashIndex:
                     rows[i] = row
         return result, missing, surplus
 
-    @cython.cfunc
-    def _check_writable(self) -> cython.void:
+    def _check_writable(self) -> None:
         if not self._is_writable:
             raise TypeError("the index is read-only")
 
-    @cython.cfunc
-    def _add_all(
-        self, words: Words, rows: Rows, free: Cells, first: cython.longlong, missing: cython.longlong
-    ) -> cython.void:
-        free_count: cython.longlong = len(free)
+    def _add_all(self, words: memoryview, rows: memoryview, free: memoryview, first: int, missing: int) -> None:
+        free_count = len(free)
         if missing > free_count and first + missing - free_count > self._capacity:
             raise IndexError("the table is full")
-        allocated: cython.longlong = 0
+        allocated = 0
         for i in range(len(rows)):
-            if not i & (BLOCK_KEYS - 1):
+            if not i & (layout.BLOCK_KEYS - 1):
                 self._prefetch_missing(words, rows, i)
             if rows[i] >= 0:
                 continue
-            row: cython.longlong = first + allocated - free_count
+            row = first + allocated - free_count
             if allocated < free_count:
                 row = free[free_count - 1 - allocated]
             rows[i] = row
@@ -324,52 +283,47 @@ class HashIndex:
                 self._out_keys[row * self._width + j] = words[i * self._width + j]
             tag = self._hash(words, i)
             if (cell := self._probe(words, i, tag)) >= 0:  # the key occurs twice in this batch
-                self._out_cells[cell + BUCKET_SLOTS] = row
+                self._out_cells[cell + layout.BUCKET_SLOTS] = row
             else:
                 self._insert(tag, row)
 
-    @cython.cfunc
-    def _prefetch_missing(self, words: Words, rows: Rows, first: cython.longlong) -> cython.void:
+    def _prefetch_missing(self, words: memoryview, rows: memoryview, first: int) -> None:
         """Loads the buckets of a block's missing keys, like `_find_all`. Their rows stay negative. In a large batch,
         the buckets have left the CPU's caches since the lookup."""
-        stop = min(first + BLOCK_KEYS, len(rows))
+        stop = min(first + layout.BLOCK_KEYS, len(rows))
         for i in range(first, stop):
             if rows[i] < 0:
                 rows[i] = -1 - self._locate(self._hash(words, i))
-        loaded: cython.uint = 0
+        loaded = 0
         for i in range(first, stop):
             loaded |= self._cells[max(-1 - rows[i], 0)]
         self._loaded = loaded
 
-    @cython.cfunc
-    def _insert(self, tag: cython.longlong, row: cython.longlong) -> cython.void:
+    def _insert(self, tag: int, row: int) -> None:
         while not self._place(tag, row):
             level = self._level
             while self._level == level:
                 if not self._split_page():
                     raise MemoryError("the index is full")
         self._count += 1
-        if self._count > PAGE_ROWS * self._count_pages():
+        if self._count > layout.PAGE_ROWS * self._count_pages():
             self._split_page()
 
-    @cython.cfunc
-    @cython.inline
-    def _place(self, tag: cython.longlong, row: cython.longlong) -> cython.bint:
+    def _place(self, tag: int, row: int) -> bool:
         """Stores a row in the first vacant slot. Returns False if its page is full."""
         bucket = self._locate(tag)
-        for _ in range(PAGE_BUCKETS):
-            for cell in range(bucket, bucket + BUCKET_SLOTS):
-                if (stored := self._cells[cell]) in (EMPTY, TOMBSTONE):
-                    self._tombstones -= stored == TOMBSTONE
-                    self._out_cells[cell], self._out_cells[cell + BUCKET_SLOTS] = tag, row
+        for _ in range(layout.PAGE_BUCKETS):
+            for cell in range(bucket, bucket + layout.BUCKET_SLOTS):
+                if (stored := self._cells[cell]) in (layout.EMPTY, layout.TOMBSTONE):
+                    self._tombstones -= stored == layout.TOMBSTONE
+                    self._out_cells[cell], self._out_cells[cell + layout.BUCKET_SLOTS] = tag, row
                     return True
             bucket = _next_bucket(bucket)
         return False
 
-    @cython.cfunc
-    def _split_page(self) -> cython.bint:
+    def _split_page(self) -> bool:
         """Splits the next page in order. Returns False if the array has no space for another."""
-        if (self._count_pages() + 1) * PAGE_CELLS > len(self._cells):
+        if (self._count_pages() + 1) * layout.PAGE_CELLS > len(self._cells):
             return False
         page = _locate_page(self._split << (32 - self._level), self._level)
         self._split += 1
@@ -378,51 +332,48 @@ class HashIndex:
         self._rehash_page(page)
         return True
 
-    @cython.cfunc
-    def _rehash_page(self, page: cython.longlong) -> cython.void:
+    def _rehash_page(self, page: int) -> None:
         """Reinserts the rows of a page, and drops its tombstones."""
-        self._old_page[:] = self._cells[page * PAGE_CELLS : (page + 1) * PAGE_CELLS]
-        for cell in range(page * PAGE_CELLS, (page + 1) * PAGE_CELLS):
-            self._out_cells[cell] = EMPTY
-        for bucket in range(PAGE_BUCKETS):
-            for cell in range(bucket * BUCKET_CELLS, bucket * BUCKET_CELLS + BUCKET_SLOTS):
-                if self._old_page[cell] == TOMBSTONE:
+        self._old_page[:] = self._cells[page * layout.PAGE_CELLS : (page + 1) * layout.PAGE_CELLS]
+        for cell in range(page * layout.PAGE_CELLS, (page + 1) * layout.PAGE_CELLS):
+            self._out_cells[cell] = layout.EMPTY
+        for bucket in range(layout.PAGE_BUCKETS):
+            for cell in range(bucket * layout.BUCKET_CELLS, bucket * layout.BUCKET_CELLS + layout.BUCKET_SLOTS):
+                if self._old_page[cell] == layout.TOMBSTONE:
                     self._tombstones -= 1
-                elif self._old_page[cell] != EMPTY:
-                    self._place(self._old_page[cell], self._old_page[cell + BUCKET_SLOTS])
+                elif self._old_page[cell] != layout.EMPTY:
+                    self._place(self._old_page[cell], self._old_page[cell + layout.BUCKET_SLOTS])
 
     def remove(self, rows: NDArray[np.int64]) -> None:
         """Removes distinct rows, whose keys stay in their array. Raises ValueError at the first that is not in the
         index."""
         self._check_writable()
-        numbers: Rows = rows.astype(np.int64).data
+        numbers = rows.astype(np.int64).data
         for i in range(len(numbers)):
             row = numbers[i]
             cell = self._probe(self._keys, row, self._hash(self._keys, row)) if 0 <= row < self._capacity else -1
-            if cell < 0 or self._cells[cell + BUCKET_SLOTS] != row:
+            if cell < 0 or self._cells[cell + layout.BUCKET_SLOTS] != row:
                 raise ValueError(f"row {row} is not in the index")
-            is_full: cython.bint = True
-            for other in range(cell & -BUCKET_CELLS, (cell & -BUCKET_CELLS) + BUCKET_SLOTS):
-                is_full &= self._cells[other] != EMPTY
-            self._out_cells[cell] = TOMBSTONE if is_full else EMPTY  # probes must continue past a full bucket
+            is_full = True
+            for other in range(cell & -layout.BUCKET_CELLS, (cell & -layout.BUCKET_CELLS) + layout.BUCKET_SLOTS):
+                is_full &= self._cells[other] != layout.EMPTY
+            self._out_cells[cell] = (
+                layout.TOMBSTONE if is_full else layout.EMPTY
+            )  # probes must continue past a full bucket
             self._tombstones += is_full
             self._count -= 1
-            self._removals = (self._removals + 1) % REMOVALS_PER_SWEEP
+            self._removals = (self._removals + 1) % layout.REMOVALS_PER_SWEEP
             if self._tombstones and not self._removals:
                 self._sweep_page %= self._count_pages()
                 self._rehash_page(self._sweep_page)
                 self._sweep_page += 1
 
 
-@cython.cfunc
-@cython.inline
-def _locate_page(tag: cython.ulonglong, bits: cython.int) -> cython.longlong:
+def _locate_page(tag: int, bits: int) -> int:
     """Returns the page that the leading `bits` of a tag address. A split page keeps the tags whose next bit is 0."""
-    prefix: cython.uint = (tag | (LOW_BITS + 1)) >> (32 - bits)
+    prefix = (tag | (layout.LOW_BITS + 1)) >> (32 - bits)
     return prefix // (prefix & (~prefix + 1)) >> 1
 
 
-@cython.cfunc
-@cython.inline
-def _next_bucket(bucket: cython.longlong) -> cython.longlong:
-    return bucket & -PAGE_CELLS | (bucket + BUCKET_CELLS) & (PAGE_CELLS - 1)
+def _next_bucket(bucket: int) -> int:
+    return bucket & -layout.PAGE_CELLS | (bucket + layout.BUCKET_CELLS) & (layout.PAGE_CELLS - 1)

@@ -24,6 +24,7 @@ from cosmic_ray.testing import run_tests
 from cosmic_ray.work_item import TestOutcome
 
 from tests.mutation.operators import OPERATORS
+from tests.support.outdated_modules import find_outdated_modules
 
 _SOURCES: Final = ("rocinante/*.py", ":!rocinante/pb")
 _HUNK_PATTERN: Final = re.compile(r"^@@ \S+ \+(\d+)(?:,(\d+))? @@", re.MULTILINE)
@@ -69,6 +70,8 @@ def generate_mutants(source: str, lines: set[int]) -> Iterator[tuple[int, str]]:
 def _write_source(path: Path, source: str) -> None:
     path.write_text(source)
     Path(cache_from_source(str(path))).unlink(missing_ok=True)  # it may have the same size and time
+    for outdated in find_outdated_modules(Path.cwd()):  # the mutant then runs interpreted
+        outdated.unlink()
 
 
 def report_survivors(path: Path, mutants: Sequence[tuple[int, str]], tests: Sequence[str]) -> int:

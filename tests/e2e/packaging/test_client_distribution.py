@@ -14,6 +14,7 @@ from packaging.requirements import Requirement
 
 from rocinante.compiled import COMPILED_MODULES
 from tests.e2e.packaging.commands import run_checked
+from tests.e2e.platforms.environments import VirtualEnv, run_isolated
 from tests.support.cluster import Cluster
 from tests.support.tools import ROOT, requires
 
@@ -60,14 +61,20 @@ with Client(ENDPOINT, timeout_s=60) as client:
         keys = [item.key.decode() for item in client.kv.prefix("")]
         print(*keys, client.flows.get(flow).record.backend, len(list(client.sticks.list("web"))))
 """
+ENVIRONMENT_SCRIPT = """
+from importlib.util import find_spec
+from rocinante.net import http2
+print(http2.library, find_spec("cython"))
+"""
 
 
 def build_client(directory: Path, compiler: str | None = None) -> Path:
-    """Returns the unpacked wheel. It is built from a copy, so the source tree stays clean."""
+    """Returns the unpacked wheel, which lies beside it. It is built from a copy, so the source tree stays clean."""
     source, out = directory / "source", directory
     shutil.copytree(ROOT / "rocinante", source / "rocinante", ignore=shutil.ignore_patterns("__pycache__", "*.so"))
     shutil.copytree(CLIENT_PYPROJECT.parent, source / "packaging" / "client")
-    shutil.copy(ROOT / "packaging" / "extensions.py", source / "packaging")
+    for name in ("compiled_sources.py", "extensions.py"):
+        shutil.copy(ROOT / "packaging" / name, source / "packaging")
     pip = [
         "env",
         *([f"CC={compiler}"] if compiler else []),
@@ -122,7 +129,7 @@ def libraries(tmp_path_factory: pytest.TempPathFactory) -> Path:
         pending += dist.requires or []
         for top in {path.parts[0] for path in dist.files or [] if path.parts[0] not in ("..", "__pycache__")}:
             (directory / top).symlink_to(Path(str(dist.locate_file(top))))
-    assert len(seen) <= 7
+    assert len(seen) <= 8
     return directory
 
 
@@ -138,7 +145,7 @@ def run_python(program: str, *path: Path) -> str:
 def test_client_is_compiled_if_compiler_is_available(unpacked: Path, libraries: Path) -> None:
     for module in COMPILED_MODULES:
         if not module.startswith("rocinante.agents."):
-            assert run_python(f"import {module} as m; print(m.__file__)", unpacked, libraries).endswith(".abi3.so")
+            assert run_python(f"import {module} as m; print(m.__file__)", unpacked, libraries).endswith(".so")
 
 
 @pytest.mark.slow
@@ -156,24 +163,22 @@ def test_modules_import_with_declared_dependencies(unpacked: Path, libraries: Pa
     assert int(run_python(IMPORT_ALL_SCRIPT, unpacked, libraries)) > 80
 
 
+@pytest.fixture(scope="module")
+def installed(unpacked: Path, tmp_path_factory: pytest.TempPathFactory) -> VirtualEnv:
+    environment = VirtualEnv(tmp_path_factory.mktemp("installed") / "venv")
+    environment.install(next(unpacked.parent.glob("*.whl")))
+    return environment
+
+
 @pytest.mark.slow
-def test_client_works_with_oldest_protobuf(unpacked: Path, libraries: Path, tmp_path: Path) -> None:
-    """Applications choose the protobuf version, and many pin an old one."""
-    bounds = [
-        requirement
-        for requirement in tomllib.loads(CLIENT_PYPROJECT.read_text())["project"]["dependencies"]
-        if ">=" in requirement
-    ]
-    oldest = [requirement for requirement in bounds if requirement.startswith("protobuf")]
-    assert len(oldest) == 1
-    uv = subprocess.run([ROOT / "packaging" / "uv.sh"], capture_output=True, text=True, check=True).stdout.strip()
-    install = [uv, "pip", "install", "--quiet", "--no-deps", "--only-binary", ":all:", "--resolution", "lowest-direct"]
-    run_checked([*install, "--python", sys.executable, "--target", str(tmp_path / "oldest"), *oldest], tmp_path)
+@pytest.mark.parametrize("library", ["h2", "ngh2"])
+def test_installed_client_works_with_each_http2_library(installed: VirtualEnv, library: str, tmp_path: Path) -> None:
+    """SECURITY.md switches every application to h2 after an advisory for ngh2."""
     with Cluster(tmp_path / "cluster", nodes=1) as cluster:
         cluster.start()
-        cluster.wait_leader()
-        script = f"ENDPOINT = {cluster.endpoint(1)!r}\n{CLIENT_SCRIPT}"
-        assert run_python(script, unpacked, tmp_path / "oldest", libraries) == "a b c 10.0.0.5:8443 1"
+        script = f"ENDPOINT = {cluster.endpoint(1)!r}\n{CLIENT_SCRIPT}{ENVIRONMENT_SCRIPT}"
+        output = run_isolated(installed.python, "-I", "-c", script, ROCINANTE_HTTP2=library)
+    assert output.splitlines() == ["a b c 10.0.0.5:8443 1", f"{library} None"]
 
 
 @pytest.mark.slow

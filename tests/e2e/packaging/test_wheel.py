@@ -105,9 +105,8 @@ def test_wheel_contains_web_ui_types_and_license(wheel: Path) -> None:
 @tools.requires("gcc")
 @pytest.mark.parametrize("module", COMPILED_MODULES)
 def test_wheel_contains_compiled_module(wheel: Path, module: str) -> None:
-    """One abi3 module covers Python 3.11 and later."""
-    assert "-cp311-abi3-linux_" in wheel.name
-    library = zipfile.ZipFile(wheel).read(f"{module.replace('.', '/')}.abi3.so")
+    assert "-cp{0}{1}-cp{0}{1}-linux_".format(*sys.version_info) in wheel.name
+    library = zipfile.ZipFile(wheel).read(module.replace(".", "/") + sysconfig.get_config_var("EXT_SUFFIX"))
     assert max(int(minor) for minor in re.findall(rb"GLIBC_2\.(\d+)", library)) <= 28, (
         "must not need a newer glibc than the dependencies' wheels"
     )
@@ -144,6 +143,6 @@ def test_installed_cli_runs(installed: Path, wheel: Path) -> None:
 
     assert __version__ in run_in_venv(installed, "rocinante", "version")
     assert json.loads(run_in_venv(installed, "rocinante", "version", "-o", "json"))["compiled"] == (
-        "-abi3-" in wheel.name
+        not wheel.name.endswith("-none-any.whl")
     )
     run_in_venv(installed, "rocinante", "config", "check", str(ROOT / "packaging" / "rocinante.example.yaml"))
