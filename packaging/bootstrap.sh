@@ -129,7 +129,7 @@ stamp_of() {
     { echo "$PWD"; "$venv/bin/python" -VV; cat requirements.lock "$1" pyproject.toml; } | sha256sum
 }
 
-set_up() {
+install_environment() {
     local profile=$1 lock=$2 existed=yes
     usable || { create_venv; existed=no; }
     if [ "$(cat "$venv/.stamp-$profile" 2>/dev/null)" = "$(stamp_of "$lock")" ]; then
@@ -148,6 +148,11 @@ set_up() {
     # The development dependencies include the runtime dependencies.
     stamp_of requirements.lock >"$venv/.stamp-run"
     stamp_of "$lock" >"$venv/.stamp-$profile"
+}
+
+set_up() {
+    install_environment "$@"
+    compile_modules
 }
 
 # Installs the missing test tools if it can. Otherwise pytest skips their tests, and names the packages at the end.
@@ -176,8 +181,8 @@ mkdir -p "$logs"
 exec 9>"$logs/lock"
 flock 9
 case ${1:-} in
-run) set_up run requirements.lock && compile_modules ;;
-dev) set_up dev requirements-dev.lock && compile_modules ;;
+run) set_up run requirements.lock ;;
+dev) set_up dev requirements-dev.lock ;;
 compiler)
     can_compile || apt_install gcc libc6-dev $(missing_python_headers)
     can_compile || die "${CC:-the C compiler} cannot compile modules for $("$venv/bin/python" -VV)"
