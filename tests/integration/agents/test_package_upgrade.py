@@ -10,6 +10,8 @@ from typing import Final
 import httpx
 import pytest
 
+from rocinante.cli.agent import conntrack, ipvs
+from rocinante.cli.main import run
 from tests.integration.agents.sniffer_process import FlowServer
 from tests.support.late_imports import LateImports
 from tests.support.ports import free_port
@@ -69,3 +71,15 @@ def test_agent_resolves_its_lazy_imports(kind: str) -> None:
     unresolved = subprocess.check_output([sys.executable, "-c", UNRESOLVED_PROGRAM, kind], text=True).split()
     unused = UNUSED_AFTER_START | {f"cli.agent.{other}" for other in AGENT_KINDS - {kind}}
     assert {name.removeprefix("rocinante.") for name in unresolved} <= unused
+
+
+@pytest.mark.parametrize(
+    ("module", "loop", "command"), [(conntrack, "announce_routes", "announce"), (ipvs, "guard_rules", "guard")]
+)
+def test_helper_service_preloads_before_it_runs(monkeypatch, module, loop, command) -> None:
+    calls = []
+    monkeypatch.setattr(module, "preload_modules", calls.extend)
+    monkeypatch.setattr(module, loop, lambda *_: calls.append("run") or [])
+    monkeypatch.setattr(ipvs, "IpvsKernel", object)
+    assert run(["agent", module.__name__.rpartition(".")[2], command]) == 0
+    assert calls == [module.__name__, "run"]
