@@ -202,7 +202,7 @@ def list_quoted_names(pattern: str, *pages: str) -> list[tuple[Path, str]]:
 def test_quoted_identifiers_exist() -> None:
     """Each part of a name must occur in the package outside comments, so that a rename cannot leave it behind."""
     words = {*dir(builtins), *sys.stdlib_module_names}
-    for path in list_tracked_files("rocinante/*.py", "rocinante/*.pyi"):
+    for path in list_tracked_files("rocinante/*.py", "rocinante/*.pyi", "rocinante/*.pxd"):
         words.update(re.findall(r"\w+", f"{path.relative_to(ROOT)} {COMMENT_PATTERN.sub('', path.read_text())}"))
     pages = ("ARCHITECTURE.md", *(f"docs/internals/{name}.md" for name in ("decisions", "links", "threads")))
     quoted = list_quoted_names(r"[A-Za-z_][\w.]*(?:\(\))?", *pages)
