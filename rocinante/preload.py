@@ -19,6 +19,7 @@ _HIDDEN_IMPORTS: Final = (
     *(f"encodings.{name}" for name in _CODECS),
     "_suggestions",  # tracebacks
     "cryptography.hazmat.backends.openssl.backend",  # new keys
+    "numpy.ma",  # np.unique and np.median
 )
 """Modules that Python and the libraries import inside functions, where they cannot be discovered."""
 _UNUSED_IMPORTERS: Final = frozenset(

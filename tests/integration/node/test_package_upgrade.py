@@ -27,6 +27,8 @@ def test_running_node_imports_nothing(tmp_path):
             write_keys_and_flows(client)
             write_sticks_leases_and_users(cluster, client)
             client.admin.snapshot()
+            client.backends.set_state("10.0.0.1:8443", "draining", service="web", force=True)
+            assert client.backends.list()
         paths = {route.path for route in all_routes() if route.method == "GET" and "{" not in route.path}
         with httpx.Client(base_url=node.url, trust_env=False) as http:
             for path in sorted(paths | {"/", "/docs/alerts.md", "/v1/flows?format=csv", "/missing"}):

@@ -4,7 +4,6 @@ The web UI is searched for in this order: the configured `wwwroot`, the source t
 it, and the package itself. A missing `wwwroot` therefore causes a warning, but the web UI still works."""
 
 import functools
-import importlib.resources
 import json
 import logging
 import re
@@ -40,9 +39,7 @@ REPOSITORY: Final = Path(__file__).resolve().parents[4]
 def _candidate_wwwroots() -> Iterator[Path]:
     yield REPOSITORY / "www"
     yield Path(sys.prefix) / "share" / "rocinante" / "www"
-    packaged = importlib.resources.files("rocinante") / "www"
-    if isinstance(packaged, Path):
-        yield packaged
+    yield REPOSITORY / "rocinante" / "www"  # an installed package
 
 
 def find_login_root(wwwroot: Path | None) -> Path | None:
