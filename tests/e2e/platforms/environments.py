@@ -56,7 +56,7 @@ def share_network_settings(root: Path) -> dict[str, str]:
     shutil.copy("/etc/resolv.conf", root / "etc")
     shutil.copy("/etc/ssl/certs/ca-certificates.crt", root / CA_BUNDLE.lstrip("/"))
     variables = {name: os.environ[name] for name in NETWORK_VARIABLES if name in os.environ}
-    return variables | dict.fromkeys(("SSL_CERT_FILE", "PIP_CERT", "CONDA_SSL_VERIFY"), CA_BUNDLE)
+    return variables | dict.fromkeys(("SSL_CERT_FILE", "PIP_CERT", "MAMBA_SSL_VERIFY"), CA_BUNDLE)
 
 
 class VirtualEnv:

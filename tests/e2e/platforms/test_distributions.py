@@ -81,7 +81,7 @@ class ChrootSystem:
     def run(self, script: str, *, network: bool = True) -> str:
         """Runs a script as root and returns its output. Without `network`, it has only a private loopback interface."""
         variables = self._network_variables | {
-            "PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", "LC_ALL": "C.UTF-8",
+            "PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", "LC_ALL": "C.UTF-8",
             "DEBIAN_FRONTEND": "noninteractive",
         }  # fmt: skip
         unshare = ["unshare", "--mount", "--pid", "--fork", "--kill-child"]
