@@ -122,6 +122,8 @@ def _compiler_variables(environment: Path) -> dict[str, str]:
     compiler = os.environ.get("CXX", "g++")
     flags = f"-O2 -g0 -DNDEBUG -fno-strict-overflow -fstack-protector-strong -I{environment}/include"
     linker = f"{compiler} -shared -s -L{environment}/lib -Wl,-z,relro,-z,now,-rpath,$ORIGIN/../.."
+    # From GCC 13 on, <iostream> refers to this symbol, which nothing calls and which Debian 12's libstdc++ lacks.
+    linker += " -Wl,--defsym,_ZSt21ios_base_library_initv=0"
     return {
         **dict.fromkeys(("CC", "CXX"), compiler),
         **dict.fromkeys(("CFLAGS", "CXXFLAGS"), flags),
