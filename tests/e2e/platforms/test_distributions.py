@@ -137,7 +137,7 @@ def test_package_installs_and_runs_node(
     host = ChrootSystem(name, directory / f"host-{name}")
     shutil.copytree(PLATFORMS_DIR, host.files / "srv")
     shutil.copy(package, host.files / "srv" / "rocinante.deb")
-    host.run("apt-get -q -y purge --autoremove python3; [ ! -e /usr/bin/python3 ]")
+    host.run("apt-get -q -y purge '?installed ?name(python3)'; [ ! -e /usr/bin/python3 ]")
     host.run("dpkg --install /srv/rocinante.deb", network=False)
     python = "/opt/rocinante/bin/python3"
     as_service = f"setpriv --reuid rocinante --regid rocinante --clear-groups {python} -I"

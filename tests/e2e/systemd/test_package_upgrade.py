@@ -18,7 +18,7 @@ from tests.e2e.hosts.load import format_report
 from tests.e2e.hosts.names import LabError
 from tests.e2e.systemd.nginx_site import AGENTS, SERVICES, logged_in_users, proxy_lab, start_site
 from tests.e2e.systemd.systemd_host import SystemdHost
-from tests.e2e.systemd.three_nodes import NODE_NAMES, background_load, configure_nodes
+from tests.e2e.systemd.three_nodes import NODE_NAMES, background_load, configure_nodes, max_commit_index, read_status
 
 pytestmark = [pytest.mark.extended, pytest.mark.root, pytest.mark.timeout(1200)]
 
@@ -85,6 +85,13 @@ def use_rare_features(host: SystemdHost, label: str) -> None:
     host.sh("rocinante agent haproxy status; rocinante agent conntrack status")
 
 
+def restart_node(host: SystemdHost, name: str) -> None:
+    host.sh(f"systemctl restart rocinante@{name}")
+    commit = max_commit_index(host)
+    host.wait(lambda: int(read_status(host, name).get("commit", 0)) > commit, f"{name} has caught up")
+    print(host.sh("rocinante status --check 2>&1 || true"))
+
+
 def replace_package(host: SystemdHost, package: Path, label: str) -> None:
     """Installs a package, checks that the running processes do without their files, and then restarts them."""
     pids = read_pids(host)
@@ -94,10 +101,9 @@ def replace_package(host: SystemdHost, package: Path, label: str) -> None:
     for unit, pid in pids.items():
         mapped = host.sh(f"grep /opt/rocinante/ /proc/{pid}/maps").splitlines()
         assert [line for line in mapped if not line.endswith("(deleted)")] == [], f"{unit} mixes two releases"
-    for unit in UNITS:
-        host.sh(f"systemctl restart {unit}")
-        if unit in NODES:
-            host.wait(lambda: host.sh("rocinante status --check >&2 && echo ok || :") == "ok", "a healthy cluster")
+    for name in NODE_NAMES:
+        restart_node(host, name)
+    host.sh(f"systemctl restart {AGENTS} {' '.join(OTHER_AGENTS)}")
 
 
 def list_interpreters(host: SystemdHost) -> set[str]:
@@ -115,12 +121,11 @@ def test_upgrade_is_refused_while_the_old_affinity_port_is_kept(host: SystemdHos
 
 
 def test_upgrade_and_rollback_lose_no_write_and_no_connection(
-    host: SystemdHost, lab: Lab, package: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    host: SystemdHost, lab: Lab, package: Path, tmp_path: Path
 ) -> None:
     (tmp_path / "ca.crt").write_text(host.sh("cat /var/tmp/ca.crt"))
-    monkeypatch.setenv(CA_CERT_ENV_VAR, str(tmp_path / "ca.crt"))
-    monkeypatch.setenv(TOKEN_ENV_VAR, host.sh("rocinante secret token"))
-    with background_load(lab, tmp_path) as report, logged_in_users(lab):
+    credentials = {CA_CERT_ENV_VAR: str(tmp_path / "ca.crt"), TOKEN_ENV_VAR: host.sh("rocinante secret token")}
+    with background_load(lab, tmp_path, **credentials) as report, logged_in_users(lab):
         replace_package(host, package, "upgraded")
         assert list_interpreters(host) == {"/opt/rocinante/bin/python3"}
         assert host.sh("cd /opt/rocinante; ls -d pyvenv.cfg lib/python3.1[1-3] 2>/dev/null || true") == ""

@@ -12,7 +12,7 @@ from tests.e2e.hosts.lab import Lab
 from tests.e2e.hosts.load import format_report
 from tests.e2e.hosts.names import LabError
 from tests.e2e.systemd.systemd_host import CONFIG_TEMPLATE, UNIT, SystemdHost
-from tests.e2e.systemd.three_nodes import NODE_NAMES, background_load, configure_nodes
+from tests.e2e.systemd.three_nodes import NODE_NAMES, background_load, configure_nodes, find_leader, max_commit_index
 
 pytestmark = [pytest.mark.extended, pytest.mark.root, pytest.mark.timeout(600)]
 DATA_DIR = "/var/lib/rocinante/node1"
@@ -274,27 +274,6 @@ def stop_leader(host: SystemdHost) -> str:
             return leader
         host.sh(f"systemctl start rocinante@{leader}")
     raise AssertionError(f"the leader changed before it was stopped in all {ATTEMPTS_MAX} attempts")
-
-
-def read_status(host: SystemdHost, name: str) -> dict[str, str]:
-    """Returns the fields of a node's systemd status line (role, term, leader, commit), or {} if it is not running."""
-    unit = f"rocinante@{name}"
-    if host.unit_property("ActiveState", unit) != "active":
-        return {}
-    role, *pairs = host.unit_property("StatusText", unit).split(", ")
-    return {"role": role, **dict(pair.split(" ", 1) for pair in pairs if " " in pair)}
-
-
-def find_leader(host: SystemdHost) -> str:
-    """Returns the name of the leader if all running nodes agree on it, and "" otherwise."""
-    statuses = [status for name in NODE_NAMES if (status := read_status(host, name))]
-    leaders = {status.get("leader", "none") for status in statuses}
-    leader = leaders.pop() if len(leaders) == 1 else "none"
-    return leader if leader in NODE_NAMES and read_status(host, leader).get("role") == "leader" else ""
-
-
-def max_commit_index(host: SystemdHost) -> int:
-    return max(int(read_status(host, name).get("commit", 0)) for name in NODE_NAMES)
 
 
 MOUNT_UNIT = "var-lib-rocinante-node1.mount"
