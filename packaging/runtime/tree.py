@@ -79,8 +79,7 @@ def compile_bytecode(root: Path, directory: Path) -> None:
     The bytecode is not checked against the source, so it does not depend on timestamps. One process with a fixed hash
     seed makes it reproducible."""
     options = ["-q", "-f", "--invalidation-mode", "unchecked-hash", "-s", str(root), "-p", "/"]
-    command = [root / INTERPRETER, "-B", "-P", "-s", "-m", "compileall", *options, directory]
-    _run(*command, PYTHONHASHSEED="0")
+    _run(root / INTERPRETER, "-B", "-P", "-s", "-m", "compileall", *options, directory, PYTHONHASHSEED="0")
 
 
 def _copy_interpreter(environment: Path, prefix: Path) -> None:
