@@ -10,6 +10,7 @@ version_added: 0.12.0
 author: The Rocinante developers (!UNKNOWN)
 description:
   - Only for the playbooks of this collection. Its results can change in any release.
+options: {}
 """
 EXAMPLES = """
 - name: Look for an unfinished upgrade
@@ -27,9 +28,11 @@ from ansible.module_utils.basic import AnsibleModule
 
 from ..module_utils.unfinished_upgrade import find_missing_step
 
+OPTIONS: dict[str, object] = {}
+
 
 def main() -> None:
-    AnsibleModule({}, supports_check_mode=True).exit_json(missing_step=find_missing_step())
+    AnsibleModule(OPTIONS, supports_check_mode=True).exit_json(missing_step=find_missing_step())
 
 
 if __name__ == "__main__":

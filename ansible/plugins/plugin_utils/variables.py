@@ -31,6 +31,9 @@ def read_variable(variables: Mapping[str, Any], name: str, default: object = Non
     if name not in variables:
         return default
     try:
-        return to_plain(variables[name])
+        value = to_plain(variables[name])
     except AnsibleUndefinedVariable, UndefinedError:
         raise UndefinedValue(name) from None
+    if "{{" in str(value):  # Ansible returns a template that it does not trust as it is
+        raise UndefinedValue(name)
+    return value

@@ -38,7 +38,8 @@ def test_ansible_doc_shows_options_that_modules_accept(tmp_path):
     assert result.returncode == 0, result.stderr
     documents = json.loads(result.stdout)
     assert list(documents) == [
-        f"rocinante.cluster.{name}" for name in ("backend", "backend_info", "balancer_host", "node_secrets", "secrets")
+        f"rocinante.cluster.{name}"
+        for name in ("backend", "backend_info", "balancer_host", "node_secrets", "secrets", "unfinished_upgrade")
     ]
     for name, document in documents.items():
         module = import_plugin(f"modules.{name.rpartition('.')[2]}")
