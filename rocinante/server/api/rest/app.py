@@ -47,6 +47,8 @@ BEARER_CHALLENGE: Final = 'Bearer realm="Rocinante"'
 """The `WWW-Authenticate` challenge for browsers. It does not trigger the browser's password prompt, because the
 response either contains the login page or goes to a script that informs the user."""
 CODE_BY_HTTP_STATUS: Final = {404: Code.NOT_FOUND, 405: Code.UNIMPLEMENTED}
+_ROUTES: Final = all_routes()
+"""Imported now, and not after a long replay of the log, during which an upgrade may replace their files."""
 
 
 class RestApp:
@@ -57,7 +59,7 @@ class RestApp:
         self._bottle = bottle.Bottle(catchall=True)
         self._bottle.config["json.enable"] = False
         self._bottle.default_error_handler = self._handle_bottle_error
-        for route in all_routes():
+        for route in _ROUTES:
             self._bottle.route(route.pattern, method=route.method, callback=self._create_route_callback(route))
 
     def wsgi(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
