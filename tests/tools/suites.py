@@ -71,8 +71,8 @@ GATE: Final = {
         "make molecule SCENARIO=routed", "gateways in two routed datacenters: mistakes, reboots and a retirement"
     ),
     "package": Suite(
-        """make systemd-test ARGS="-k 'test_units or offline_host or expected_files'" """,
-        "the Debian package; the units of the node, the sniffer and all agents but IPVS",
+        """make systemd-test ARGS="-k 'test_units or offline_host or expected_files or package_upgrade'" """,
+        "the Debian package and its upgrade; the units of the node, the sniffer and all agents but IPVS",
     ),
     "ipvs-failover": Suite(
         """make ipvs ARGS="-k 'killed_director or packaged_unit'" """, "the IPVS agent and its unit on a real kernel"

@@ -27,6 +27,16 @@ NODES: Final = [f"rocinante@{name}" for name in NODE_NAMES]
 OTHER_AGENTS: Final = ["rocinante-haproxy", "rocinante-conntrack", "rocinante-sniffer@eth0"]
 UNITS: Final = [*NODES, *AGENTS.split(), *OTHER_AGENTS]
 DROP_IN: Final = "/etc/systemd/system/rocinante-affinity.service.d/tcp-port.conf"
+LATE_NUMPY: Final = """
+import signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+import numpy, sdnotify
+assert "numpy.ma" not in sys.modules
+sdnotify.SystemdNotifier().notify("READY=1")
+signal.sigwait([signal.SIGUSR1])
+numpy.unique(numpy.arange(2))
+"""
+"""Stands for a node of the previous release that first needs `np.unique` after the upgrade."""
 FETCH_PAGES: Final = """
 import ssl, sys, urllib.request
 context = ssl.create_default_context(cafile="/var/tmp/ca.crt")
@@ -89,7 +99,6 @@ def restart_node(host: SystemdHost, name: str) -> None:
     host.sh(f"systemctl restart rocinante@{name}")
     commit = max_commit_index(host)
     host.wait(lambda: int(read_status(host, name).get("commit", 0)) > commit, f"{name} has caught up")
-    print(host.sh("rocinante status --check 2>&1 || true"))
 
 
 def replace_package(host: SystemdHost, package: Path, label: str) -> None:
@@ -126,15 +135,21 @@ def test_upgrade_and_rollback_lose_no_write_and_no_connection(
     (tmp_path / "ca.crt").write_text(host.sh("cat /var/tmp/ca.crt"))
     credentials = {CA_CERT_ENV_VAR: str(tmp_path / "ca.crt"), TOKEN_ENV_VAR: host.sh("rocinante secret token")}
     with background_load(lab, tmp_path, **credentials) as report, logged_in_users(lab):
+        host.sh(f"systemd-run --unit late-numpy --service-type notify /opt/rocinante/bin/python3 -I -c '{LATE_NUMPY}'")
         replace_package(host, package, "upgraded")
+        host.sh("systemctl kill --signal USR1 late-numpy")
+        host.wait(lambda: host.unit_property("ActiveState", "late-numpy") != "active", "NumPy has been used")
+        assert host.unit_property("Result", "late-numpy") == "success"
         assert list_interpreters(host) == {"/opt/rocinante/bin/python3"}
-        assert host.sh("cd /opt/rocinante; ls -d pyvenv.cfg lib/python3.1[1-3] 2>/dev/null || true") == ""
+        remnants = host.sh("find /opt/rocinante/lib/python3.1[1-3] ! -type d").split()
+        assert all(Path(name).match("numpy/ma/*.pyc") for name in remnants)
 
         # The previous release needs the distribution's Python until its restart, and again for a rollback.
         host.sh("apt-mark showmanual | grep python | xargs apt-mark auto; apt-get --yes autoremove")
         replace_package(host, PREVIOUS_PACKAGE, "back")
         assert list_interpreters(host) == {host.sh("realpath /usr/bin/python3")}
         assert host.sh("ls /opt/rocinante").split() == ["bin", "lib", "pyvenv.cfg"]
+        assert host.sh("find /opt/rocinante -path '*/numpy/ma/*.pyc' ! -path '*/__pycache__/*'") == ""
     load = json.loads(report.read_text())
     print(format_report(load))
     assert load["acknowledged"] > 0
