@@ -7,10 +7,10 @@ displays the result. JSON output uses the field names of the REST API."""
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
+from threading import Thread
 from typing import Annotated, Any, Final
 
 import typer
@@ -50,7 +50,6 @@ lazy from rocinante.net.tls import resolve_client_tls_files
 
 app = typer.Typer()
 
-_CONCURRENT_REQUESTS_MAX = 16
 _COLUMNS = (
     # Mirrors the printed header.
     "NODE ENDPOINT ROLE TERM COMMIT APPLIED LAG KEYS FLOWS STORAGE VERSION UP".split()  # noqa: SIM905
@@ -173,15 +172,18 @@ def _print_failover(failover: FailoverStatus | None) -> None:
 def _query_all_members(client: Client, first_status: Status) -> dict[str, Status | None]:
     """Queries all members concurrently. Returns each member's status by endpoint, or None if it did not respond."""
 
-    def query_status(endpoint: str) -> Status | None:
-        try:
-            return client.cluster.status(endpoint, timeout_s=CLIENT_ATTEMPT_TIMEOUT_S / 2)
-        except RocinanteError:
-            return None
+    responses: dict[str, Status | None] = {peer.endpoint: None for peer in first_status.peers}
 
-    endpoints = [peer.endpoint for peer in first_status.peers]
-    with ThreadPoolExecutor(_CONCURRENT_REQUESTS_MAX, thread_name_prefix="status") as pool:
-        responses = dict(zip(endpoints, pool.map(query_status, endpoints), strict=True))
+    def query_status(endpoint: str) -> None:
+        with suppress(RocinanteError):
+            responses[endpoint] = client.cluster.status(endpoint, timeout_s=CLIENT_ATTEMPT_TIMEOUT_S / 2)
+
+    # Importing an executor would take longer than these requests.
+    threads = [Thread(target=query_status, args=(endpoint,), name="status", daemon=True) for endpoint in responses]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
     return dict(
         sorted(
             {first_status.endpoint: first_status, **responses}.items(),

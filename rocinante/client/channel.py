@@ -134,7 +134,8 @@ class ClientChannel:
         self.endpoint = endpoint
         self._lock = threading.Lock()
         """Guards all attributes below. It is released while a thread polls the socket."""
-        self._socket = socket.create_connection((address, port), timeout_s)
+        # An IP address as bytes spares the import of the codec for international names.
+        self._socket = socket.create_connection((address.encode(), port), timeout_s)  # type: ignore[arg-type]
         self._is_tls = tls is not None
         self._would_block_errors = (BlockingIOError, *((ssl.SSLWantReadError, ssl.SSLWantWriteError) if tls else ()))
         self._buffer = memoryview(bytearray(_BUFFER_BYTES))

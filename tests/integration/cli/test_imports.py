@@ -21,7 +21,7 @@ finally:
 SLOW_LIBRARIES = {"asyncio", "cryptography", "httpx", "numpy", "pydantic", "rich", "yaml"}
 UNUSED_PARTS = {
     "google.protobuf.text_format", "shutil", "ssl", "subprocess", "traceback", "typer.completion", "urllib.parse",
-    "rocinante.client.types", "rocinante.formats.datacenter_links",
+    "encodings.idna", "logging", "rocinante.client.types", "rocinante.formats.datacenter_links",
 }  # fmt: skip
 
 
