@@ -11,7 +11,7 @@ from contextlib import suppress
 lazy from rocinante.cli.main import main as run_command
 
 _LONG_RUNNING_COMMANDS = frozenset({"agent", "bench", "dev", "node", "pod"})
-_LAZY_IMPORTERS = sys.stdlib_module_names | {"cryptography", "google", "ngh2", "rocinante", "typer", "yaml"}
+_LAZY_IMPORTERS = sys.stdlib_module_names | {"google", "ngh2", "rocinante", "typer", "yaml"}
 """The packages that work with lazy imports. Others may depend on an import's side effects."""
 
 

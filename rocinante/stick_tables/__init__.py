@@ -12,7 +12,7 @@ from rocinante.stick_tables.errors import StickError
 from rocinante.stick_tables.keys import KeyType
 from rocinante.stick_tables.table import TYPES, Column, DataType, Shape, StickTable, read_table, table_bytes
 from rocinante.stick_tables.values import Rate, Value, decode_data, encode_data
-from rocinante.stick_tables.varint import read_varint, varint
+from rocinante.stick_tables.varints import read_varint, varint
 
 __all__ = [
     "TYPES",

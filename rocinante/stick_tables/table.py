@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from rocinante.stick_tables import constants
 from rocinante.stick_tables.errors import StickError
 from rocinante.stick_tables.keys import EXPECTED_KEY_FORMATS, KeyType, format_stick_key, parse_key_candidates
-from rocinante.stick_tables.varint import read_varint, varint
+from rocinante.stick_tables.varints import read_varint, varint
 
 FIXED_KEY_BYTES: Final = {KeyType.INT: 4, KeyType.IPV4: 4, KeyType.IPV6: 16}
 """Key length in bytes for each fixed-length key type."""

@@ -11,7 +11,7 @@ from rocinante.stick_tables import constants
 from rocinante.stick_tables.errors import StickError
 from rocinante.stick_tables.keys import KeyType, parse_key_candidates
 from rocinante.stick_tables.table import SERVER_COLUMNS, TAG_COLUMNS, TYPES, Column, Shape, StickTable
-from rocinante.stick_tables.varint import read_varint, varint
+from rocinante.stick_tables.varints import read_varint, varint
 
 _U32: Final = 1 << 32
 _U64: Final = 1 << 64

@@ -322,3 +322,14 @@ def is_installed(name: str) -> bool:
     except PackageNotFoundError:
         return False
     return True
+
+
+def test_no_export_has_the_name_of_a_submodule() -> None:
+    """Importing a submodule binds its name in the package, which replaces a lazy export of that name."""
+    modules = {source.module for source in package_sources()}
+    assert not [
+        f"{source.module}.{imported.name}"
+        for source in package_sources()
+        for imported in source.imports
+        if imported.module != source.module and f"{source.module}.{imported.name}" in modules
+    ]

@@ -16,7 +16,7 @@ from rocinante.agents.haproxy.layout import FIELD_NUMBER, FIELD_RATE_AGE, FIELD_
 from rocinante.stick_tables import Column, KeyType, Shape, StickError, StickTable, encode_data
 from rocinante.stick_tables.layout import SINGLE_BYTE_LIMIT
 from rocinante.stick_tables.table import SERVER_COLUMNS
-from rocinante.stick_tables.varint import read_varint, varint
+from rocinante.stick_tables.varints import read_varint, varint
 
 _FIELDS_BY_SHAPE: Final = {
     Shape.NUMBER: bytes((FIELD_NUMBER,)),

@@ -18,7 +18,7 @@ from rocinante.agents.haproxy.update_codec import decode_updates
 from rocinante.stick_tables import KeyType, StickError, StickTable, read_table
 from rocinante.stick_tables.constants import KEY_BYTES_MAX, NAME_BYTES_MAX
 from rocinante.stick_tables.layout import SINGLE_BYTE_LIMIT
-from rocinante.stick_tables.varint import read_varint, varint
+from rocinante.stick_tables.varints import read_varint, varint
 
 CLASS_CONTROL: Final = 0
 CLASS_ERROR: Final = 1

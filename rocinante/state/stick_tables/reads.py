@@ -28,7 +28,7 @@ from rocinante.stick_tables import StickError, StickTable, decode_data
 from rocinante.stick_tables.batch import encode_stick_columns
 from rocinante.stick_tables.layout import SINGLE_BYTE_LIMIT
 from rocinante.stick_tables.values import StickEntryFilter, parse_server
-from rocinante.stick_tables.varint import VARINT_BYTES_MAX, varint
+from rocinante.stick_tables.varints import VARINT_BYTES_MAX, varint
 from rocinante.tables.layout import OVERFLOW, SUPERSEDED
 from rocinante.tables.mmap_array import I64
 from rocinante.tables.rows import NEVER
