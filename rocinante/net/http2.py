@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from importlib import import_module
 from typing import Any, Final, Protocol
 
+from rocinante.errors import ConfigError
 from rocinante.net import constants
 from rocinante.net.codes import Http2ErrorCode
 from rocinante.net.metadata import Headers
@@ -41,8 +42,11 @@ DISABLE_NGH2_FILE: Final = "/etc/rocinante/disable-ngh2"
 
 
 def select_library(environment: Mapping[str, str], disable_file: str) -> str:
-    """Returns the name of the library to use. Imports ngh2 only if it is not disabled."""
-    if environment.get(LIBRARY_ENV_VAR) == H2_LIBRARY or os.access(disable_file, os.F_OK):
+    """Returns the name of the library to use. Imports ngh2 only if it is not disabled. Raises ConfigError."""
+    requested = environment.get(LIBRARY_ENV_VAR) or NGH2_LIBRARY
+    if requested not in (H2_LIBRARY, NGH2_LIBRARY):
+        raise ConfigError([f"{LIBRARY_ENV_VAR}: expected {H2_LIBRARY} or {NGH2_LIBRARY}, got {requested!r}"])
+    if requested == H2_LIBRARY or os.access(disable_file, os.F_OK):
         return H2_LIBRARY
     try:
         import_module(NGH2_LIBRARY)

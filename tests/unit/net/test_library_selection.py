@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from rocinante.errors import ConfigError
 from rocinante.net.http2 import select_library
 
 
@@ -20,3 +21,8 @@ def test_file_disables_ngh2_regardless_of_the_environment(tmp_path: Path) -> Non
 def test_h2_replaces_a_missing_ngh2(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "ngh2", None)
     assert select_library({}, str(tmp_path / "disable-ngh2")) == "h2"
+
+
+def test_mistyped_library_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="ROCINANTE_HTTP2: expected h2 or ngh2, got 'H2x'"):
+        select_library({"ROCINANTE_HTTP2": "H2x"}, str(tmp_path / "disable-ngh2"))
