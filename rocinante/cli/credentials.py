@@ -119,4 +119,6 @@ def write_private_file(file: Path, content: str, parameter: str) -> None:
             output.flush()
             os.fsync(output.fileno())
     except OSError as error:
+        if error.filename is None:  # the file was created, and its remains would block the next attempt
+            file.unlink()
         raise InvalidArgument(parameter, f"{file}: {error.strerror}") from None

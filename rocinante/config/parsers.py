@@ -86,6 +86,13 @@ def describe_yaml_node(node: yaml.Node) -> str:
     return quote_value(str(node.value))
 
 
+def describe_document(root: yaml.Node | None) -> str:
+    """Describes a file that is no mapping. Its text is never quoted, because it may be a secret or a token."""
+    if root is None:
+        return "an empty file"
+    return "plain text" if isinstance(root, yaml.ScalarNode) and root.value else describe_yaml_node(root)
+
+
 class ConfigSection:
     """Typed access to one YAML mapping. Each getter returns a value, or reports an error and returns the default."""
 
@@ -100,7 +107,7 @@ class ConfigSection:
             self._index_keys(node)
         elif not path:
             problems.add_error(
-                self.line, "artifact", f"expected a mapping with the key artifact, got {describe_yaml_node(node)}"
+                self.line, "artifact", f"expected a mapping with the key artifact, got {describe_document(node)}"
             )
 
     @property

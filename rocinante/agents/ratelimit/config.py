@@ -17,6 +17,7 @@ from rocinante.config.load import compose_yaml_file
 from rocinante.config.parsers import (
     ConfigDiagnostics,
     ConfigSection,
+    describe_document,
     describe_yaml_node,
     format_spelling_hint,
     is_null,
@@ -61,7 +62,7 @@ def load_rules(paths: Sequence[Path]) -> LimitRules:
             _remove_unset_keys(root, _ALL_KEYS)
             _parse_domain(ConfigSection(root, "", diagnostics), domains, budget)
         elif not diagnostics.errors:
-            actual = "an empty file" if root is None else describe_yaml_node(root)
+            actual = describe_document(root)
             diagnostics.add_error(1, "", f"expected a mapping with {' and '.join(_TOP_LEVEL_KEYS)}, got {actual}")
         try:
             diagnostics.raise_if_errors()

@@ -32,7 +32,13 @@ from rocinante.backends.settings import (
 )
 from rocinante.client.constants import AFFINITY_TTL_S_MIN
 from rocinante.config.load import UNQUOTED_IPV6_HINT, compose_yaml_file
-from rocinante.config.parsers import ConfigDiagnostics, ConfigSection, describe_yaml_node, quote_value
+from rocinante.config.parsers import (
+    ConfigDiagnostics,
+    ConfigSection,
+    describe_document,
+    describe_yaml_node,
+    quote_value,
+)
 from rocinante.flows import Backend, FlowError, session_flow
 from rocinante.flows.filter import NetworkPrefix, parse_networks
 from rocinante.formats.duration import parse_duration
@@ -94,7 +100,7 @@ def load_services(
                         section.report_error(name, cause)
                     services[name] = config
     elif not diagnostics.errors:
-        actual = "an empty file" if root is None else describe_yaml_node(root)
+        actual = describe_document(root)
         diagnostics.add_error(1, "", f"expected a mapping with services, got {actual}")
     diagnostics.raise_if_errors()
     return services

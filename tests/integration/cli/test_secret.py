@@ -1,7 +1,9 @@
 """Tests `rocinante secret`, and where a command sends the credentials that it finds on its host."""
 
+import errno
 import json
 import os
+from unittest.mock import Mock
 
 import pytest
 
@@ -95,6 +97,24 @@ def test_created_secret_is_private_and_never_replaced(cli, tmp_path):
     authorities = read_authorities(file)
     assert "already exists" in cli("secret", "create", str(file)).err
     assert read_authorities(file) == authorities
+
+
+def test_failed_write_leaves_no_secret_file(cli, tmp_path, monkeypatch):
+    file = tmp_path / "rocinante.secret"
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    assert "No space left on device" in cli("secret", "create", str(file)).err
+    assert not file.exists()
+
+
+@pytest.mark.parametrize(
+    "command", ["config check", "status --config", "proxy check --services", "agent ratelimit check"]
+)
+def test_secret_in_place_of_a_yaml_file_is_not_printed(cli, tmp_path, command):
+    file = tmp_path / "rocinante.secret"
+    assert cli("secret", "create", str(file)).status == 0
+    result = cli(*command.split(), str(file))
+    assert "got plain text" in result.err
+    assert read_tokens(file).presented[:12] not in result.err + result.text
 
 
 def test_config_check_requires_authentication_beyond_loopback(cli, tmp_path):
