@@ -5,11 +5,18 @@ from typing import Any
 
 import pytest
 
+from rocinante.cli.output import OutputFormat, set_output_format
 from tests.integration.cli.runner import CLI_COMMAND, RunCli, cli, unreachable_endpoint
 from tests.integration.client.servers import InProcessCluster, in_process_cluster
 from tests.support.tools import ROOT
 
 __all__ = ["cli", "unreachable_endpoint"]
+
+
+@pytest.fixture(autouse=True)
+def default_output_format() -> None:
+    """Undoes the `-o` of an earlier test's command, which applies to the whole process."""
+    set_output_format(OutputFormat.TABLE)
 
 
 @pytest.fixture
