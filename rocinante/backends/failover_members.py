@@ -19,6 +19,7 @@ from rocinante.formats.failover import BalancerState, BalancerStatus
 _KERNEL_KINDS: Final = {records.CONNTRACK_AGENT: "gateway", records.IPVS_AGENT: "director"}
 _KINDS: Final = _KERNEL_KINDS | {records.AFFINITY_AGENT: "proxy", records.HAPROXY_AGENT: "HAProxy"}
 _FILTERS: Final = "of its --exclude, --exclude-port, --address, --port, --protocol or --zone"
+_UNSHARED_RISK: Final = ", so newer connections would not survive a move from or to this host"
 _LACKS_SERVICE: Final[Mapping[str, Any]] = {
     "state": BalancerState.DEGRADED,
     "reason": "it attracts the service's address, but its file lacks the service",
@@ -135,10 +136,11 @@ def _find_state(balancer: Balancer, needs: _StandbyNeeds, now_ms: int) -> tuple[
     report = balancer.report
     readiness = report.readiness
     age = format_duration(max(0, now_ms - balancer.updated_ms))
+    risk = _UNSHARED_RISK if report.kind in _KERNEL_KINDS else ""
     if report.stopped_ms or readiness.state is BalancerState.STOPPED:
-        return BalancerState.STOPPED, f"its agent has been stopped for {age}"
+        return BalancerState.STOPPED, f"its agent has been stopped for {age}{risk}"
     if not balancer.is_live:
-        return BalancerState.SILENT, f"its agent has been silent for {age}"
+        return BalancerState.SILENT, f"its agent has been silent for {age}{risk}"
     if readiness == NOT_REPORTED:
         return BalancerState.UNKNOWN, "its agent has not reported its readiness"
     if readiness.state is BalancerState.STANDBY:

@@ -160,7 +160,8 @@ class Gateway(Host):
     @property
     def metrics(self):
         """The announced metrics of the listen address, the own return address and another gateway's."""
-        routes = dict(self._selector.select(self.now_s, has_rules=self.has_rules))
+        held = frozenset(() if self.replication.is_standby else [LISTEN])
+        routes = dict(self._selector.select(self.now_s, has_rules=self.has_rules, host_addresses=held))
         return [routes.get(address) for address in ADDRESSES]
 
     def list_announced_routes(self):

@@ -67,7 +67,8 @@ class FlowCopies(Enum):
     MISSING = auto()
     """It has not received them since it booted."""
     OUTDATED = auto()
-    """Its agent was absent, and has not caught up."""
+    """Its agent was absent, and has not caught up. It keeps its clients, because no other gateway has the flows that
+    have begun here meanwhile."""
     RECEIVED = auto()
     """An outage of the cluster does not change this. A gateway cannot know whether the others share the outage, and
     moving its traffic would break the flows that have begun since."""
@@ -81,11 +82,11 @@ class RouteMetric(IntEnum):
     BACKUP = 3
     """It is another gateway's return address."""
     LAST_RESORT = 4
-    OUTDATED_MASTER = 5
-    """It ranks between the previous two (agents/gateway/announcements.py). An evacuated gateway has it too."""
+    EVACUATED = 5
+    """It ranks between the previous two (agents/gateway/announcements.py)."""
     DROPPING = 6
     """The gateway drops its clients' packets, so any other is better. If there is none, it keeps what still works.
-    An evacuated standby has it too."""
+    An evacuated standby has it too, as does a backup route with outdated copies."""
 
 
 Routes = Mapping[bytes, RouteMetric]
@@ -235,7 +236,7 @@ def _select_state(facts: HostFacts, version: int, previous: Serving) -> tuple[Se
         state = ServingState.NO_RULES
     elif unknown and not previous.state.attracts_clients:
         state = ServingState.TESTING_RETURN_PATH if unknown == [ServingState.NO_RETURN_PATH] else ServingState.STARTING
-    elif facts.copies is not FlowCopies.RECEIVED:
+    elif facts.copies is FlowCopies.MISSING:
         state = ServingState.LAST_RESORT
     else:
         state = ServingState.STANDBY if facts.is_standby else ServingState.PREFERRED
@@ -248,24 +249,28 @@ def _select_routes(state: ServingState, facts: HostFacts) -> Routes:
     if state is ServingState.DROPPING:  # a standby would tie with a master that has the same fault
         addresses = () if facts.is_standby else facts.listen_addresses | facts.own_return_addresses
         return dict.fromkeys(addresses, RouteMetric.DROPPING)
-    own = RouteMetric.STANDBY if facts.is_standby else RouteMetric.PREFERRED
+    own = _rank_own_addresses(facts)
     routes: dict[bytes, RouteMetric] = {}
     if state.attracts_responses:
         routes |= dict.fromkeys(facts.own_return_addresses, own)
     if state.attracts_clients:
-        service = RouteMetric.LAST_RESORT if state is ServingState.LAST_RESORT else own
-        routes |= dict.fromkeys(facts.listen_addresses, service)
-        if facts.copies is FlowCopies.RECEIVED:  # otherwise it would take responses for which it has no entry
-            routes |= dict.fromkeys(facts.other_return_addresses, RouteMetric.BACKUP)
-    if facts.is_evacuated and facts.copies is FlowCopies.RECEIVED:
-        # It must not tie with a gateway that lacks flows, with its master, or for another evacuated one's address.
-        if facts.is_standby:
-            return dict.fromkeys(routes, RouteMetric.DROPPING)
-        others = facts.other_return_addresses
-        return {item: RouteMetric.LAST_RESORT if item in others else RouteMetric.OUTDATED_MASTER for item in routes}
-    if facts.is_vrrp_member and facts.copies is FlowCopies.OUTDATED:
-        # Any gateway with current copies is better. Without one, the pair must not tie, because it cannot share flows.
-        return dict.fromkeys(routes, RouteMetric.LAST_RESORT if facts.is_standby else RouteMetric.OUTDATED_MASTER)
-    # With outdated copies, a gateway still has the entries for its own return address, and only it has the newest.
-    is_last_resort = facts.copies is FlowCopies.MISSING or facts.is_evacuated
-    return dict.fromkeys(routes, RouteMetric.LAST_RESORT) if is_last_resort else routes
+        routes |= dict.fromkeys(facts.listen_addresses, own)
+        if facts.copies is not FlowCopies.MISSING:  # otherwise it would take responses for which it has no entry
+            routes |= dict.fromkeys(facts.other_return_addresses, _rank_backup_routes(facts))
+    return routes
+
+
+def _rank_own_addresses(facts: HostFacts) -> RouteMetric:
+    if facts.copies is FlowCopies.MISSING:
+        return RouteMetric.LAST_RESORT
+    if facts.is_evacuated:  # it must not tie with a gateway that lacks flows, or with its master
+        return RouteMetric.DROPPING if facts.is_standby else RouteMetric.EVACUATED
+    return RouteMetric.STANDBY if facts.is_standby else RouteMetric.PREFERRED
+
+
+def _rank_backup_routes(facts: HostFacts) -> RouteMetric:
+    if facts.copies is FlowCopies.OUTDATED:  # a withdrawal would break the flows of an address that only it announces
+        return RouteMetric.DROPPING
+    if facts.is_evacuated:  # it must not tie with another evacuated gateway for that one's address
+        return RouteMetric.DROPPING if facts.is_standby else RouteMetric.LAST_RESORT
+    return RouteMetric.BACKUP

@@ -3,11 +3,11 @@ outlives the agent, but not a boot."""
 
 import ipaddress
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from contextlib import suppress
 from enum import IntEnum
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from rocinante.agents.balancer.serving import FlowCopies, RouteMetric, Routes, Serving, ServingState, get_ip_version
 from rocinante.agents.gateway.constants import AGENT_ABSENCE_S
@@ -16,12 +16,21 @@ from rocinante.flows import format_address
 
 InstalledRoutes = set[tuple[str, int]]
 """Addresses with their metrics."""
-_UNREACHABLE_OFFSET: Final = RouteMetric.OUTDATED_MASTER - RouteMetric.BACKUP
+_UNREACHABLE_OFFSET: Final = RouteMetric.EVACUATED - RouteMetric.BACKUP
 
 
 class RouteType(IntEnum):
     BLACKHOLE = 6
     UNREACHABLE = 7
+
+
+class UnattendedRoutes(NamedTuple):
+    """The routes of a gateway whose agent is absent. keepalived can move the virtual addresses meanwhile, and a pair
+    must not tie, because it cannot share new flows then."""
+
+    active: Routes
+    standby: Routes
+    virtual_addresses: frozenset[bytes]
 
 
 def encode_metric(metric: int) -> tuple[RouteType, int]:
@@ -45,10 +54,14 @@ def was_absent(observed_s: float, now_s: float) -> bool:
     return now_s - observed_s > AGENT_ABSENCE_S
 
 
-def read_routes(storage: AgentStateStorage, now_s: float) -> InstalledRoutes:
+def read_routes(storage: AgentStateStorage, now_s: float, host_addresses: Set[bytes] = frozenset()) -> InstalledRoutes:
     """Returns the routes that apply now. Raises AttributeError, TypeError or ValueError."""
     saved = storage.read()
-    return _parse_routes(saved.get("unattended_routes" if was_absent(_read_observed_s(saved), now_s) else "routes", {}))
+    if not was_absent(_read_observed_s(saved), now_s):
+        return _parse_routes(saved.get("routes", {}))
+    virtual = {ipaddress.ip_address(address).packed for address in saved.get("virtual_addresses", ())}
+    is_standby = bool(virtual) and virtual.isdisjoint(host_addresses)
+    return _parse_routes(saved.get("standby_routes" if is_standby else "unattended_routes", {}))
 
 
 def _parse_routes(routes: Mapping[str, Any]) -> InstalledRoutes:
@@ -87,7 +100,7 @@ class Announcements:
             return previous._replace(state=ServingState.DROPPING if is_dropping else ServingState.NO_RETURN_PATH)
         return previous._replace(state=ServingState.PREFERRED) if self._saved.get("gets_responses") else previous
 
-    def write(self, serving: Serving, unattended: Serving, copies: FlowCopies, observed_s: float) -> None:
+    def write(self, serving: Serving, unattended: UnattendedRoutes, copies: FlowCopies, observed_s: float) -> None:
         """`unattended` applies if the agent is absent after the monotonic time `observed_s`."""
         state: dict[str, object] = {
             "routes": _format_routes(serving.routes),
@@ -96,7 +109,12 @@ class Announcements:
             "gets_responses": serving.state.attracts_clients,
         }
         if math.isfinite(observed_s):
-            state |= {"observed_s": observed_s, "unattended_routes": _format_routes(unattended.routes)}
+            state |= {
+                "observed_s": observed_s,
+                "virtual_addresses": sorted(map(format_address, unattended.virtual_addresses)),
+                "unattended_routes": _format_routes(unattended.active),
+                "standby_routes": _format_routes(unattended.standby),
+            }
         if state != self._storage.read():
             self._storage.write(state)
 

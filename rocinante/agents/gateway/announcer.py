@@ -7,12 +7,13 @@ import json
 import math
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from contextlib import closing
 from pathlib import Path
 from typing import Final, NoReturn
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
+from rocinante.agents.conntrack.addresses import AddressMonitor
 from rocinante.agents.errors import AgentError
 from rocinante.agents.gateway import constants
 from rocinante.agents.gateway.announcements import (
@@ -38,14 +39,14 @@ class RouteSelector:
         self._route_file = route_file
         self._rules_seen_s = now_s if has_routes else -math.inf
 
-    def select(self, now_s: float, *, has_rules: bool) -> InstalledRoutes:
+    def select(self, now_s: float, *, has_rules: bool, host_addresses: Set[bytes] = frozenset()) -> InstalledRoutes:
         """Raises AgentError."""
         if has_rules:
             self._rules_seen_s = now_s
         if now_s - self._rules_seen_s >= constants.MISSING_RULES_GRACE_S:
             return set()
         try:
-            return read_routes(self._route_file, now_s)
+            return read_routes(self._route_file, now_s, host_addresses)
         except (AttributeError, TypeError, ValueError) as error:
             raise AgentError(f"the list of routes next to the control socket is invalid: {error}") from None
 
@@ -55,10 +56,11 @@ def announce_routes(control: Path, table: int, report: Callable[[str], None]) ->
     installed = _read_routes(table)
     verified_s = time.monotonic()
     selector = RouteSelector(open_route_file(control), verified_s, has_routes=bool(installed))
-    with closing(NftablesSocket()) as nftables, register_announcer(table):
+    with closing(NftablesSocket()) as nftables, closing(AddressMonitor()) as addresses, register_announcer(table):
         while True:
             now_s = time.monotonic()
-            desired = selector.select(now_s, has_rules=_has_rules(nftables))
+            addresses.read()
+            desired = selector.select(now_s, has_rules=_has_rules(nftables), host_addresses=addresses.current)
             if desired != installed or now_s - verified_s >= constants.ANNOUNCE_VERIFY_INTERVAL_S:
                 verified_s = now_s
                 installed = _read_routes(table)

@@ -64,6 +64,6 @@ ANNOUNCE_VERIFY_INTERVAL_S: Final = 5.0
 MISSING_RULES_GRACE_S: Final = 3.0
 """Time that a running agent gets to restore its rules before the routes are withdrawn."""
 AGENT_ABSENCE_S: Final = 20.0
-"""Time without a round of the replication loop after which a gateway becomes the last resort. It exceeds a restart."""
+"""Time without a round of the replication loop after which a gateway's copies are outdated. It exceeds a restart."""
 CARRIED_SAMPLE_SIZE: Final = 2_048
 """Number of entries from which a count estimates how many connections pass through this gateway."""

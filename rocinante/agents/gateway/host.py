@@ -18,7 +18,7 @@ from rocinante.agents.balancer.serving import (
     decide_serving,
 )
 from rocinante.agents.conntrack.gateway import Gateway
-from rocinante.agents.gateway.announcements import Announcements, was_absent
+from rocinante.agents.gateway.announcements import Announcements, UnattendedRoutes, was_absent
 from rocinante.agents.gateway.data_plane import NftablesDataPlane
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.return_rules import ReturnPaths
@@ -102,9 +102,16 @@ class GatewayHost:
         self.serving = decide_serving(facts, previous)
         has_routes = self.serving.state.attracts_clients and not (self._return_check.has_just_failed or is_evacuated)
         self._gateway.is_withdrawn = not (has_routes or (facts.is_vrrp_member and not paths.own))
-        unattended = decide_serving(facts._replace(copies=_outdate(facts.copies)), previous)
-        self._announcements.write(self.serving, unattended, facts.copies, observed_s)
+        self._announcements.write(self.serving, self._decide_unattended(previous), facts.copies, observed_s)
         return self.serving
+
+    def _decide_unattended(self, previous: Serving) -> UnattendedRoutes:
+        facts = self._facts._replace(copies=_outdate(self._facts.copies))
+        if not facts.is_vrrp_member:  # only a command to the agent changes its role
+            return UnattendedRoutes(decide_serving(facts, previous).routes, {}, frozenset())
+        active = decide_serving(facts._replace(is_standby=False), previous)
+        standby = decide_serving(facts._replace(is_standby=True), previous)
+        return UnattendedRoutes(active.routes, standby.routes, self.virtual_addresses)
 
     @property
     def is_evacuated(self) -> bool:

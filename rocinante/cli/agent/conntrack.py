@@ -212,8 +212,8 @@ def announce(
     """Keep the addresses that this gateway should attract in a routing table, for a routing daemon such as BIRD.
 
     While the gateway can serve, the table has its listen addresses and its return address with the metric 1, or 2 on a
-    VRRP standby. The other gateways' return addresses have 3. Without the others' flows, as after a boot or while the
-    agent has been stopped for 20 s, the listen addresses have 4, and the others' return addresses are withdrawn. The
+    VRRP standby. The other gateways' return addresses have 3. After a boot, until it has the others' flows, its own
+    addresses have 4, and theirs are withdrawn. If the agent has been stopped for 20 s, theirs get the lowest rank. The
     command runs until it is stopped, and the routes then remain. Requires root and iproute2."""
     preload_modules([__name__])
     try:

@@ -57,6 +57,10 @@ def power_off(lab, gateway, flows):
     lab.power_off(gateway)
 
 
+def has_demoted_backup_routes(gateway):
+    return "unreachable 10.255." in gateway.host.run("ip", "route", "show", "table", "167")
+
+
 def disturb_agents(lab, has_noticed_pause, wait_until_settled):
     """Restarts, kills and pauses each agent. A pause lasts until the host's keepalived or announcer has reacted."""
     for gateway in lab.gateways:
@@ -101,10 +105,6 @@ def test_sites_keep_all_flows_through_upgrades_restarts_pauses_and_a_takeover(di
         start_echo_servers(lab)
         lab.start_gateways(describe_for_both_releases)
 
-        def is_last_resort(gateway):
-            routes = lab.run_birdc(gateway.host, f"show route {SERVICE}/32 export router4 all")
-            return routes.count("65010") > 1
-
         def wait_until_settled():
             lab.wait_until_healthy()
             lab.wait_for_route(lab.routers[1], SERVICE, "10.1.1.11", "10.1.1.12")
@@ -114,10 +114,30 @@ def test_sites_keep_all_flows_through_upgrades_restarts_pauses_and_a_takeover(di
                 lab.upgrade(gateway)
                 wait_until_settled()
             with keep_flows(lab, ROUTED_SOURCES[30:]) as newer:
-                disturb_agents(lab, is_last_resort, wait_until_settled)
+                disturb_agents(lab, has_demoted_backup_routes, wait_until_settled)
                 power_off(lab, lab.gateways[0], older + newer)
                 lab.wait_for_route(lab.routers[1], SERVICE, "10.1.1.12")
                 time.sleep(OBSERVATION_S)
+
+
+def test_flows_that_begin_without_an_agent_survive_its_absence_and_its_return(directory):
+    with RoutedLab(directory, REALISTIC) as lab:
+        start_echo_servers(lab)
+        lab.start_gateways(describe_echo)
+        first = lab.gateways[0]
+        first.stop_agent()
+        flows = open_flows_at_all_ends(lab, ROUTED_SOURCES[:20])
+        assert "10.255.1.1" in {flow.seen_as for flow in flows}
+        with closing(Caller(flows)):
+            lab.wait_for("the absence is noticed", lambda: has_demoted_backup_routes(first))
+            assert_all_work(flows)
+            (service,) = lab.nodes[1].get("failover/status?service=stream")["services"]
+            assert "newer connections would not survive" in service["balancers"][0]["reason"]
+            first.start_agent()
+            lab.wait_for("the agent has caught up", lambda: not has_demoted_backup_routes(first))
+            lab.wait_for_replication()
+        assert_all_work(flows)
+        assert f"{SERVICE} (metric 4)" not in (first.directory / "announce.log").read_text().partition("(metric 6)")[2]
 
 
 def describe_for_both_releases(site):

@@ -96,10 +96,10 @@ def test_path_length_follows_the_rank_of_an_announced_route(lab):
 
     for name, hops in (
         ("BACKUP", 7),
-        ("OUTDATED_MASTER", 9),
+        ("EVACUATED", 9),
         ("BACKUP", 7),
         ("LAST_RESORT", 10),
-        ("OUTDATED_MASTER", 9),
+        ("EVACUATED", 9),
         ("STANDBY", 4),
     ):
         metric = RouteMetric[name].value

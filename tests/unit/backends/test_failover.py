@@ -14,6 +14,7 @@ from tests.unit.server.monitoring.fleet import Fleet
 from tests.unit.server.monitoring.status_records import DEAD, START_MS, UP, A, B
 
 LINK = LinkView("dc2", "dc2", LinkState.LIVE, out_state=LinkState.LIVE)
+RISK = ", so newer connections would not survive a move from or to this host"
 READY = Readiness(BalancerState.ACTIVE, is_replicated=True, takeover_group=7, has_bgp_session=True)
 GUEST = UP._replace(is_guest=True)
 SAFE, UNPROTECTED, UNKNOWN, UNSAFE = FailoverOutcome
@@ -165,8 +166,8 @@ def test_backend_that_only_the_successor_drains_is_not_usable_for_it(sites, has_
 @pytest.mark.parametrize(
     ("fields", "text"),
     [
-        ({"stopped_ms": START_MS}, "has been stopped for 0 ms"),
-        ({"readiness": READY._replace(state=BalancerState.STOPPED)}, "has been stopped for 0 ms"),
+        ({"stopped_ms": START_MS}, f"has been stopped for 0 ms{RISK}"),
+        ({"readiness": READY._replace(state=BalancerState.STOPPED)}, f"has been stopped for 0 ms{RISK}"),
         ({"readiness": NOT_REPORTED}, "has not reported its readiness"),
     ],
 )
@@ -183,8 +184,8 @@ def test_silent_balancer_stays_listed_until_it_is_forgotten(sites):
     sites.report_gateway(1)
     sites.report_gateway(3)
     assert sites.list_states() == ["active", "silent", "active"]
-    assert sites.find("lb1").result == "lb2 in dc1: its agent has been silent for 30 s"
-    assert sites.check().summary == "unknown for web: lb2 in dc1: its agent has been silent for 30 s"
+    assert sites.find("lb1").result == "lb2 in dc1: its agent has been silent for 30 s" + RISK
+    assert sites.check().summary == "unknown for web: lb2 in dc1: its agent has been silent for 30 s" + RISK
     sites.forget("lb2")
     assert sites.find("lb1").taken_over_by == ("lb3",)
     assert sites.check().outcome is SAFE

@@ -37,7 +37,7 @@ SERVICE_S: Final = 20.0
 ROUTE_S: Final = 8.0
 """Time after the last change in which the routes lead to the gateways that have the flows."""
 ABSENCE_S: Final = 25.0
-"""Time after which a gateway without an agent attracts no flows that another one would forward."""
+"""Time after which a gateway without an agent attracts no responses to another gateway's return address."""
 RECOVERY_S: Final = 25.0
 """Time after the last fault in which every gateway has every flow."""
 STALL_S: Final = 30.0
@@ -89,7 +89,6 @@ class GatewayFacts:
     ready: Period = field(default_factory=Period)
     synced_at: float = -inf
     """The last time at which its agent could reach its cluster."""
-    flushed_at: float = -inf
     outages: dict[tuple[Server, int], Outage] = field(default_factory=lambda: defaultdict(Outage))
     disabled_at: dict[Server, float] = field(default_factory=dict)
     """The last time at which its rules treated a backend as disabled."""
@@ -188,7 +187,6 @@ class Invariants:
         facts.is_cut |= facts.last_packet_at.get(gateway, -inf) >= latest_at - SCAN_S or bool(gateway.virtual_addresses)
         self._release(flow, gateway)
         facts.witnesses.pop(gateway, None)
-        self._gateways[gateway].flushed_at = self._scheduler.now
         self._gateways[gateway].ready = Period(self._scheduler.now + RESTORE_S)
 
     def note_cut(self, flow: Flow) -> None:
@@ -363,15 +361,18 @@ class Invariants:
                 problem = "have no route"
             elif gateway.kernel.find(flow.ct_tuple):
                 continue
-            elif packets == "responses" and self._gateways[gateway].flushed_at >= self._gateways[gateway].absent.since:
-                continue  # it keeps its own return address, and the flush would end the flow without agents too
-            elif self._gateways[gateway].absent.since <= now - ABSENCE_S:
+            elif self._is_needless_backup(gateway, mapping) and packets == "responses":
                 problem = f"go to {gateway}, which has no agent"
             elif has_better and self._gateways[gateway].synced_at < gateway.booted_at:
                 problem = f"go to {gateway}, which has not reached its cluster since it booted"
             else:
                 continue
             raise SimulationFailure(f"survival: {able[0]} is ready and has {flow}, but its {packets} {problem}")
+
+    def _is_needless_backup(self, gateway: RoutedGateway, mapping: Mapping) -> bool:
+        """A gateway without an agent keeps its own addresses, because no other one has the flows that begin there."""
+        is_absent = self._gateways[gateway].absent.since <= self._scheduler.now - ABSENCE_S
+        return is_absent and mapping.address != gateway.return_address
 
     # --- service
 

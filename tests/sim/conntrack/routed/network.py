@@ -19,7 +19,7 @@ from .status import StatusCluster
 if TYPE_CHECKING:
     from .host import RoutedGateway
 
-_PATH_LENGTHS: Final = {1: 0, 2: 3, 3: 6, RouteMetric.OUTDATED_MASTER: 8, 4: 9, RouteMetric.DROPPING: 11}
+_PATH_LENGTHS: Final = {1: 0, 2: 3, 3: 6, RouteMetric.EVACUATED: 8, 4: 9, RouteMetric.DROPPING: 11}
 """What the manual's bird.conf prepends for each metric."""
 
 

@@ -150,6 +150,19 @@ class _FixedServiceFile:
         """The file never changes."""
 
 
+class _HostAddresses:
+    """Replaces the announcer's `AddressMonitor`."""
+
+    @property
+    def current(self) -> frozenset[bytes]:
+        return frozenset(current_host().host.virtual_addresses)
+
+    def read(self) -> None:
+        """`current` needs no update."""
+
+    close = read
+
+
 async def _call_directly[T](function: Callable[[], T]) -> T:
     return function()
 
@@ -191,6 +204,7 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
         "list_announced_routes": on_host(
             lambda host: {(net.network_address.packed, metric) for net, metric in host.networks}
         ),
+        "AddressMonitor": _HostAddresses,
         "register_announcer": nullcontext,
         "has_announcer": lambda: True,
         "has_vrrp_daemon": lambda: True,

@@ -48,14 +48,37 @@ def test_wan_outage_breaks_no_flow_and_allows_a_later_move() -> None:
         assert not list_broken(world, flows)
 
 
-def test_gateway_without_agent_does_not_attract_the_flows_of_others() -> None:
-    with start(TCP) as world:
-        first, second, _ = world.gateways
+@pytest.mark.parametrize("kind", [Fault.AGENT_STOPPED, Fault.AGENT_PAUSED])
+@pytest.mark.parametrize("layout", Layout, ids=lambda layout: layout.name.lower())
+def test_flows_that_begin_without_an_agent_survive_its_absence_and_its_return(layout: Layout, kind: Fault) -> None:
+    with start(TCP, UDP, layouts=(layout, Layout.SINGLE)) as world:
+        with fault(world, kind, world.gateways[0]):
+            flows = open_flows(world, 4, BUSY_S)
+            assert world.gateways[0] in {flow.find_request_gateway() for flow in flows}
+            world.run_for(ABSENCE_S)
+            assert not list_broken(world, flows)
+        for _ in range(20):
+            assert not list_broken(world, flows)
+
+
+def test_gateway_without_agent_does_not_attract_the_responses_for_a_dead_one() -> None:
+    with start(TCP, layouts=(Layout.SINGLE,) * 3) as world:
+        first, second, third = world.gateways
         world.begin(Fault.AGENT_STOPPED, second)
         world.run_for(ABSENCE_S)
         flows = open_flows(world, 6)
+        world.move_route(third.datacenter)
         world.begin(Fault.BIRD_STOPPED, first)
         world.run_for(2)
+        assert not list_broken(world, flows)
+
+
+def test_gateway_without_agent_keeps_the_flows_that_it_has_inherited() -> None:
+    with start(TCP, layouts=(Layout.ECMP,)) as world:
+        flows = open_flows(world, 6)
+        world.begin(Fault.POWER, world.gateways[0])
+        world.begin(Fault.AGENT_STOPPED, world.gateways[1])
+        world.run_for(ABSENCE_S)
         assert not list_broken(world, flows)
 
 
@@ -77,16 +100,14 @@ def test_vrrp_pair_serves_new_flows_while_its_agents_are_stopped() -> None:
             assert not list_broken(world, open_flows(world, 4))
 
 
-def test_flows_move_to_the_other_datacenter_if_a_vrrp_pair_loses_its_agents_in_turn() -> None:
-    with start(TCP, layouts=(Layout.VRRP, Layout.SINGLE)) as world:
-        master, standby, other = world.gateways
-        with fault(world, Fault.BIRD_STOPPED, other):
-            world.begin(Fault.AGENT_KILLED, master)
-            world.run_for(ABSENCE_S)
-            flows = open_flows(world, 2)
-            assert flows[0].find_request_gateway() is standby
+def test_standby_that_takes_over_without_its_agent_keeps_its_flows_when_the_master_returns() -> None:
+    with start(TCP, layouts=(Layout.VRRP,)) as world:
+        master, standby = world.gateways
         world.begin(Fault.AGENT_KILLED, standby)
-        world.run_for(ABSENCE_S)
+        with fault(world, Fault.POWER, master):
+            world.run_for(ABSENCE_S)
+            flows = open_flows(world, 4)
+        world.run_for(SERVICE_S)
         assert not list_broken(world, flows)
 
 

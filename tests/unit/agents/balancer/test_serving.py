@@ -178,10 +178,10 @@ def test_gateway_that_boots_without_its_cluster_attracts_only_its_own_responses(
 
 
 @pytest.mark.parametrize("absence", ["stopped", "paused", "replication hangs"])
-def test_gateway_is_the_last_resort_from_a_long_absence_of_its_agent_until_it_has_caught_up(tmp_path, absence):
+def test_long_absence_of_the_agent_demotes_only_the_backup_routes_until_it_has_caught_up(tmp_path, absence):
     host = RoutedGateway(tmp_path)
     host.run()
-    for seconds, metrics in ((15, [1, 1, 3]), (10, [4, 1, None])):
+    for seconds, metrics in ((15, [1, 1, 3]), (10, [1, 1, 6])):
         host.now_s += seconds
         if absence == "replication hangs":
             host.decide()
@@ -192,12 +192,23 @@ def test_gateway_is_the_last_resort_from_a_long_absence_of_its_agent_until_it_ha
             host.replication.finished_takeovers = 0
             host.start_agent()
             host.decide()
-            assert host.metrics == [4, 1, None]
+            assert host.metrics == [1, 1, 6]
         host.run()
-        assert (host.serving.state, host.metrics) == (ServingState.LAST_RESORT, [4, 1, None])
+        assert (host.serving.state, host.metrics) == (ServingState.PREFERRED, [1, 1, 6])
     host.replication.has_all_flows = True
     host.run(1)
     assert host.metrics == [1, 1, 3]
+
+
+@pytest.mark.parametrize("was_standby", [False, True])
+def test_routes_of_a_pair_follow_its_virtual_address_while_the_agent_is_absent(tmp_path, was_standby):
+    host = RoutedPairMember(tmp_path)
+    host.replication.is_standby = was_standby
+    host.run()
+    host.now_s += 25
+    for is_standby, metrics in ((False, [1, 1, 6]), (True, [2, 2, 6])):
+        host.replication.is_standby = is_standby
+        assert host.metrics == metrics
 
 
 def test_gateway_that_is_cut_off_from_its_cluster_keeps_its_routes(tmp_path):

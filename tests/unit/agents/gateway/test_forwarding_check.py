@@ -142,4 +142,4 @@ def test_fault_names_the_interfaces_of_its_family():
 
 def test_every_rank_has_a_route_of_its_own():
     assert [decode_metric(*encode_metric(metric)) for metric in RouteMetric] == list(RouteMetric)
-    assert [encode_metric(metric) for metric in (RouteMetric.OUTDATED_MASTER, RouteMetric.DROPPING)] == [(7, 3), (7, 4)]
+    assert [encode_metric(metric) for metric in (RouteMetric.EVACUATED, RouteMetric.DROPPING)] == [(7, 3), (7, 4)]
