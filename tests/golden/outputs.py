@@ -58,7 +58,7 @@ def _generate_nft(paths: ReturnPaths, *, dead_count: int = 0) -> str:
         dead = frozenset(item.address for item in service.backends[:dead_count])
         targets = {item.address: item.weight for item in service.backends[dead_count:]}
         plan[service.name] = ServicePlan(service, targets, kept=dead, dead=dead)
-    return render_table(build_ruleset(plan, paths), fills_maps=False)
+    return render_table(build_ruleset(plan, paths))
 
 
 def _generate_keepalived(method: ForwardingMethod) -> str:

@@ -1,4 +1,8 @@
-"""Maintains the gateway's nftables table with the `nft` program, and detects changes by others over netlink."""
+"""Maintains the gateway's nftables table, and detects changes by others.
+
+The `nft` program writes the rules, and the elements of the maps are written over netlink. These are separate
+transactions. So that no new connection meets an empty map, an existing table keeps its maps, each is refilled in one
+transaction, and a new one is filled before a rule uses it."""
 
 import errno
 import logging
@@ -6,6 +10,7 @@ import os
 import shutil
 import subprocess
 import time
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
@@ -15,7 +20,15 @@ from rocinante.agents.conntrack.ctnetlink import NetlinkSocket, open_netfilter_s
 from rocinante.agents.errors import AgentError
 from rocinante.agents.gateway import constants
 from rocinante.agents.gateway.nftables_socket import EVENT_GROUP, NftablesSocket, affects_table
-from rocinante.agents.gateway.ruleset import TABLE_NAME, Ruleset, render_changes, render_table
+from rocinante.agents.gateway.ruleset import (
+    TABLE_NAME,
+    BucketMap,
+    Ruleset,
+    render_changes,
+    render_maps,
+    render_replacement,
+    render_table,
+)
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +50,7 @@ class NftablesTable:
         """The content of the table, or None if it is unknown."""
         self._holds_hooks = False
         self.transactions = 0
-        """The number of this object's updates, each of which has incremented the kernel's generation."""
+        """The number of this object's transactions, each of which has incremented the kernel's generation."""
 
     def exists(self) -> bool:
         return self._socket.has_table(TABLE_NAME)
@@ -50,32 +63,67 @@ class NftablesTable:
 
     def update(self, ruleset: Ruleset) -> bool:
         """Gives the table this content. Returns whether it was replaced, because its previous content was unknown.
-        Raises DataPlaneError.
-
-        An existing table changes in one transaction. A missing one gets its maps' elements afterwards, over netlink,
-        because `nft` needs seconds for those of many services, and no client is served until then."""
-        generation = self._socket.read_generation()  # also explains a lack of permission
+        Raises DataPlaneError."""
+        self._socket.read_generation()  # explains a lack of permission
         if not self._holds_hooks:
             self._hold_hooks()
-            generation = self._socket.read_generation()
+        foreign_transactions = self._count_foreign_transactions()
         previous = self._ruleset if self.is_intact() else None
         if ruleset == previous:
             return False
-        unfilled = {} if previous or self.exists() else ruleset.maps
         self._close_events()
-        self.run_script(
-            render_changes(ruleset, previous) if previous else render_table(ruleset, fills_maps=not unfilled)
-        )
-        self.transactions += 1 + len(unfilled)
-        for name, buckets in unfilled.items():
-            self._socket.fill_map(TABLE_NAME, name, buckets.encode_values())
+        if previous is not None:
+            self._change(ruleset, previous)
+        elif not (self.exists() and self._take_over(ruleset)):
+            self._commit(render_table(ruleset))
+            self._fill_maps(ruleset.maps)
         try:
             self._events = open_netfilter_socket(EVENT_GROUP, buffer_bytes=constants.NFTABLES_EVENTS_BUFFER_BYTES)
         except AgentError as error:
             raise DataPlaneError(str(error)) from None
-        if self._socket.read_generation() == generation + 1 + len(unfilled):  # no other program has changed a table
+        if self._count_foreign_transactions() == foreign_transactions:
             self._ruleset = ruleset
         return previous is None
+
+    def _change(self, ruleset: Ruleset, previous: Ruleset) -> None:
+        changed = {name: item for name, item in ruleset.maps.items() if item != previous.maps.get(name)}
+        self._add_missing_maps(changed, previous.maps)
+        self._fill_maps(changed)
+        self._commit(render_changes(ruleset, previous))
+
+    def _take_over(self, ruleset: Ruleset) -> bool:
+        """Replaces unknown content without an interruption. Returns False if it is in the way, like a map of another
+        type."""
+        sets = self._socket.list_sets(TABLE_NAME)
+        try:
+            self._add_missing_maps(ruleset.maps, sets)
+            self._fill_maps(ruleset.maps)
+            self._commit(render_replacement(ruleset, self._socket.list_chains(TABLE_NAME), sets))
+        except DataPlaneError as error:
+            log.warning("recreating the nftables table %s: %s", TABLE_NAME, error)
+            return False
+        return True
+
+    def _add_missing_maps(self, maps: Mapping[str, BucketMap], existing: Collection[str]) -> None:
+        self._commit(render_maps({name: item for name, item in maps.items() if name not in existing}))
+
+    def _fill_maps(self, maps: Mapping[str, BucketMap]) -> None:
+        values = {name: item.encode_values() for name, item in maps.items()}
+        for name in maps:
+            self._socket.fill_map(TABLE_NAME, name, values[name])
+            self.transactions += 1
+        # Reading is slower than filling, so it waits until all services have their backends.
+        for name in maps:
+            if not self._socket.has_values(TABLE_NAME, name, values[name]):
+                raise DataPlaneError(f"the nftables map {name} does not have the backends that were written to it")
+
+    def _commit(self, script: str) -> None:
+        if script:
+            self.run_script(script)
+            self.transactions += 1
+
+    def _count_foreign_transactions(self) -> int:
+        return self._socket.read_generation() - self.transactions
 
     def is_intact(self) -> bool:
         """Returns whether the table is known to have the content of the last update."""

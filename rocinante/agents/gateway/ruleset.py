@@ -3,7 +3,7 @@
 | Chain | Purpose |
 | --- | --- |
 | balance | passes the first packet of a flow to the chain of its frontend |
-| ipv4_NAME, ipv6_NAME | translates the destination by the map of that name, or rejects the flow without a backend |
+| ipv4_NAME, ipv6_NAME | translates the destination by its map, or rejects the flow without a backend |
 | extra4_NAME, extra6_NAME | does the same for the extra ports, and keeps the port |
 | prerouting | selects the TCP packets for the next three |
 | strays | handles the packets that belong to no connection |
@@ -73,7 +73,10 @@ _FAMILIES: Final = {4: _Family(4, "ip"), 16: _Family(6, "ip6")}
 
 
 class BucketMap(NamedTuple):
-    """Maps each bucket to a backend, or for the extra ports to its host."""
+    """Maps each bucket to a backend, or for the extra ports to its host.
+
+    No script has its elements. `nft` needs seconds for those of many services, and version 1.1.7 stores their keys in
+    network byte order, in which the kernel's hash does not find them."""
 
     header: str
     protocol: Protocol
@@ -84,11 +87,6 @@ class BucketMap(NamedTuple):
         # The key is a plain integer. nft 1.0.6 crashes when it lists a map that declares it with `typeof jhash`.
         port = "" if self.is_extra else f" . {self.protocol} dport"
         return f"typeof numgen inc mod {BUCKETS} : {self.header} daddr{port}; size {BUCKETS};"
-
-    def render(self) -> str:
-        values = {item: item.host if self.is_extra else f"{item.host} . {item.port}" for item, _ in self.targets}
-        elements = ", ".join(f"{bucket} : {values[owner]}" for bucket, owner in enumerate(_list_owners(self.targets)))
-        return f"{self.render_type()} elements = {{ {elements} }};"
 
     def encode_values(self) -> list[bytes]:
         """Returns the value of each bucket as the kernel stores it, with a port padded to four bytes."""
@@ -103,7 +101,7 @@ class Ruleset(NamedTuple):
     chains: Mapping[str, tuple[str, ...]]
     """The rules of each chain."""
     maps: Mapping[str, BucketMap]
-    """Each has the name of the one chain that uses it."""
+    """The name of each determines its type, because a map outlasts the rules that use it."""
 
 
 def build_ruleset(plan: Plan, paths: ReturnPaths = NO_RETURN_PATHS) -> Ruleset:
@@ -115,8 +113,9 @@ def build_ruleset(plan: Plan, paths: ReturnPaths = NO_RETURN_PATHS) -> Ruleset:
             version, header = _FAMILIES[len(frontend.address.address)]
             chain_names[frontend] = chain = f"{'extra' if frontend.is_extra else 'ipv'}{version}_{name}"
             if targets := frozenset(service.select_targets(frontend).items()):
-                maps[chain] = BucketMap(header, frontend.protocol, targets, frontend.is_extra)
-                chains[chain] = _build_service_rules(chain, header, frontend.protocol, service.config.balance)
+                map_name = f"{frontend.protocol}_{chain}"
+                maps[map_name] = BucketMap(header, frontend.protocol, targets, frontend.is_extra)
+                chains[chain] = _build_service_rules(map_name, header, frontend.protocol, service.config.balance)
             elif frontend.protocol is Protocol.TCP:  # a rejected packet leaves no conntrack entry
                 chains[chain] = ("meta l4proto tcp reject with tcp reset",)
             else:
@@ -132,9 +131,38 @@ def build_ruleset(plan: Plan, paths: ReturnPaths = NO_RETURN_PATHS) -> Ruleset:
     return Ruleset(chains | build_return_chains(plan, paths) | build_forwarding_chains(plan), maps)
 
 
-def render_table(ruleset: Ruleset, *, fills_maps: bool = True) -> str:
-    """Returns the nft script that replaces the table, whether or not it exists."""
-    lines = [f"add table {_TABLE}", f"delete table {_TABLE}", f"table {_TABLE} {{", *FORWARDING_SETS]
+def render_table(ruleset: Ruleset) -> str:
+    """Returns the nft script that replaces the table, whether or not it exists. The maps are empty afterwards."""
+    return f"add table {_TABLE}\ndelete table {_TABLE}\n{_render_content(ruleset)}"
+
+
+def render_replacement(ruleset: Ruleset, chains: Iterable[str], sets: Iterable[str]) -> str:
+    """Returns the nft script that replaces a table with these chains and sets, but keeps the ruleset's maps."""
+    lines = [f"flush table {_TABLE}"]
+    lines += [f"delete set {_TABLE} {name}" for name in sets if name not in ruleset.maps]
+    lines += [f"delete chain {_TABLE} {name}" for name in chains]
+    return "\n".join([*lines, _render_content(ruleset)])
+
+
+def render_maps(maps: Mapping[str, BucketMap]) -> str:
+    """Returns the nft script that adds empty maps."""
+    return "".join(f"add map {_TABLE} {name} {{ {item.render_type()} }}\n" for name, item in maps.items())
+
+
+def render_changes(ruleset: Ruleset, previous: Ruleset) -> str:
+    """Returns the nft script that changes the `previous` rules, which have the same hooks. The new maps must exist."""
+    changed = {name: rules for name, rules in ruleset.chains.items() if rules != previous.chains.get(name)}
+    removed = [name for name in previous.chains if name not in ruleset.chains]
+    lines = [f"add chain {_TABLE} {name}" for name in changed if name not in previous.chains]
+    lines += [f"flush chain {_TABLE} {name}" for name in (*changed, *removed)]
+    lines += [f"delete map {_TABLE} {name}" for name in previous.maps if name not in ruleset.maps]
+    lines += [f"add rule {_TABLE} {name} {rule}" for name, rules in changed.items() for rule in rules]
+    lines += [f"delete chain {_TABLE} {name}" for name in removed]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _render_content(ruleset: Ruleset) -> str:
+    lines = [f"table {_TABLE} {{", *FORWARDING_SETS]
     for family in _FAMILIES.values():
         lines += (
             f"set {name}{family.version} {{ typeof {family.segment if name == 'segments' else family.connection}; "
@@ -142,29 +170,10 @@ def render_table(ruleset: Ruleset, *, fills_maps: bool = True) -> str:
             for name, (timeout_s, size) in _CONNECTION_SETS.items()
         )
     for name, buckets in ruleset.maps.items():
-        lines.append(f"map {name} {{ {buckets.render() if fills_maps else buckets.render_type()} }}")
+        lines.append(f"map {name} {{ {buckets.render_type()} }}")
     for name, rules in ruleset.chains.items():
         lines += [f"chain {name} {{", *([_HOOKS[name]] if name in _HOOKS else []), *rules, "}"]
     return "\n".join([*lines, "}", ""])
-
-
-def render_changes(ruleset: Ruleset, previous: Ruleset) -> str:
-    """Returns the nft script that changes a table with the `previous` content, which has the same hooks."""
-    changed = {
-        name: rules
-        for name, rules in ruleset.chains.items()
-        if rules != previous.chains.get(name) or ruleset.maps.get(name) != previous.maps.get(name)
-    }
-    removed = [name for name in previous.chains if name not in ruleset.chains]
-    lines = [f"add chain {_TABLE} {name}" for name in changed if name not in previous.chains]
-    lines += [f"flush chain {_TABLE} {name}" for name in (*changed, *removed)]
-    lines += [f"delete map {_TABLE} {name}" for name in (*changed, *removed) if name in previous.maps]
-    lines += [
-        f"add map {_TABLE} {name} {{ {item.render()} }}" for name, item in ruleset.maps.items() if name in changed
-    ]
-    lines += [f"add rule {_TABLE} {name} {rule}" for name, rules in changed.items() for rule in rules]
-    lines += [f"delete chain {_TABLE} {name}" for name in removed]
-    return "".join(f"{line}\n" for line in lines)
 
 
 @lru_cache(maxsize=2 * len(_FAMILIES) * SERVICES_MAX)
@@ -175,7 +184,7 @@ def _list_owners(targets: frozenset[tuple[Backend, int]]) -> list[Backend]:
 def _build_service_rules(name: str, header: str, protocol: Protocol, balance: Balance) -> tuple[str, ...]:
     port = f" . {protocol} sport" if balance is Balance.CONNECTION else ""
     bucket = f"jhash {header} saddr{port} mod {BUCKETS} seed {HASH_SEED:#x}"
-    # A new map is empty for a moment. The packet must not get an entry without a backend.
+    # The maps of a new table are empty for a moment. The packet must not get an entry without a backend.
     return f"meta l4proto {protocol} dnat {header} to {bucket} map @{name}", "drop"
 
 

@@ -38,15 +38,20 @@ def test_buckets_move_only_to_a_new_backend() -> None:
 def test_gateways_of_all_releases_choose_the_same_backends() -> None:
     plan = {"db": plan_service("tcp", [FRONTEND], {str(FIRST): 1, str(SECOND): 2})}
     chains, maps = build_ruleset(plan)
-    assert "jhash ip saddr mod 4096 seed 0x526f6369 map @ipv4_db" in chains["ipv4_db"][0]
-    assert zlib.crc32(maps["ipv4_db"].render().partition("elements = ")[2].rstrip(";").encode()) == 2290838590
+    assert "jhash ip saddr mod 4096 seed 0x526f6369 map @tcp_ipv4_db" in chains["ipv4_db"][0]
+    owners = [
+        f"{socket.inet_ntoa(value[:4])} . {int.from_bytes(value[4:6])}" for value in maps["tcp_ipv4_db"].encode_values()
+    ]
+    elements = ", ".join(f"{bucket} : {owner}" for bucket, owner in enumerate(owners))
+    assert zlib.crc32(f"{{ {elements} }}".encode()) == 2290838590
 
 
 def test_update_contains_only_the_service_that_changed() -> None:
     web = {"web": plan_service("tcp", ["192.0.2.1:443"], {str(FIRST): 1})}
     before = build_ruleset({**PLAN, **web})
-    after = build_ruleset({"db": plan_service("tcp", [FRONTEND], {str(THIRD): 1}), **web})
-    assert {line.split()[4] for line in render_changes(after, before).splitlines()} == {"ipv4_db"}
+    assert render_changes(build_ruleset({"db": plan_service("tcp", [FRONTEND], {str(THIRD): 1}), **web}), before) == ""
+    after = build_ruleset({"db": plan_service("tcp", [FRONTEND], {}), **web})
+    assert {line.split()[4] for line in render_changes(after, before).splitlines()} == {"ipv4_db", "tcp_ipv4_db"}
     assert render_changes(after, after) == ""
 
 
