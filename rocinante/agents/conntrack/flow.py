@@ -35,8 +35,7 @@ class LocalFlow:
     key: bytes
     value: bytes
     last_scan: int
-    """Number of the last table scan that found the entry, or that had begun when the entry was removed. It is ahead
-    of the current one while the decision about a deleted entry is pending (flow_removals.py)."""
+    """Number of the last table scan that found the entry, or that had begun when the entry was removed."""
     created_ms: int = 0
     """Time at which the entry was created in the local kernel, a lower bound if no event reported it, or 0 if unknown.
     For a replica, this is the update time of its record."""

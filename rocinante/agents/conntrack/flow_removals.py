@@ -5,16 +5,29 @@ An entry can be removed while its connection is alive, so **a copy has no author
 | The entry | Result |
 | --- | --- |
 | expired | the gateway that last wrote the flow ends its record. Elsewhere, expiry only means that no packet came |
-| was deleted by a program, or vanished without an event | the carrier ends the record. A copy is installed again |
+| was deleted by a program | it is installed again, except in the case below |
+| vanished without an event | the same during a flush. Otherwise its close was missed, and the carrier ends the record |
 | was deleted by this gateway's balancer | a command or a reset cuts the flow everywhere. Otherwise the record ends |
 | was evicted from a full table, or with its interface | the record stays |
+
+Without services, `conntrack -D` ends a connection as it would without an agent, if this gateway carries it. A gateway
+that routes share with others cannot know that of an idle flow, so there a deletion ends nothing either.
 
 The other gateways let their entries of an ended record expire (orphans.py), and delete those of a cut one at once."""
 
 from collections.abc import Callable, Iterable
 
 from rocinante.agents.conntrack.constants import CLOCK_TOLERANCE_MS, ENDED_FLOWS_MAX, UNACKNOWLEDGED_TIMEOUT_S
-from rocinante.agents.conntrack.entry import ASSURED, CLOSE, ESTABLISHED, NO_STATE, TIME_WAIT, ConntrackEntry
+from rocinante.agents.conntrack.entry import (
+    ASSURED,
+    CLOSE,
+    ESTABLISHED,
+    NO_STATE,
+    SEEN_REPLY,
+    TCP,
+    TIME_WAIT,
+    ConntrackEntry,
+)
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, LocalFlow
 from rocinante.agents.conntrack.flow_table import FlowTable
 from rocinante.agents.conntrack.local_balancer import LocalBalancer, get_route
@@ -25,6 +38,7 @@ from rocinante.agents.conntrack.record_conversion import (
     STICKY_FLAGS_OFFSET,
     add_base_counters,
     entry_to_record,
+    has_same_nat,
     inherit_omitted_fields,
     record_to_entry,
     replace_counters,
@@ -41,6 +55,8 @@ from rocinante.flows.value import times_ms
 _IMMINENT_EXPIRY_MS = 5_000
 """The end of a closed connection is not written if its record expires within this time anyway. A record in TIME_WAIT
 has told the others long ago, so it may also stay for the grace time."""
+_FLUSH_SCANS = 2
+"""The scan after a deletion can begin while its flush still runs, so the next one may be the first to miss an entry."""
 
 
 class FlowRemovals:
@@ -49,11 +65,16 @@ class FlowRemovals:
         self._traffic = traffic
         self._queue = queue
         self.balancer = LocalBalancer()
+        self.has_services = False
         self.pending_deletes: dict[bytes, int] = {}
         """Flows whose entry is being deleted, mapped to the number of the preceding scan. A flow is removed on its
         destroy event or after the next scan, because the kernel does not report every deletion."""
         self.keys_to_restore: list[bytes] = []
-        """Flows whose copies a process has deleted. The caller must install them again."""
+        """Flows whose entries a process has deleted. The caller must install them again."""
+        self.restoring: dict[bytes, int] = {}
+        """Those without a handshake, mapped to the number of the preceding scan (`displaces_deleted_entry`)."""
+        self._flushed_until_scan = -1
+        """The last scan that may miss entries because of a flush, whose events can overflow the socket's buffer."""
         self.missed_updates: set[bytes] = set()
         """Flows whose entries expired just before a record renewed them. They are restored on the destroy event."""
         self.entries_to_delete: list[ConntrackEntry] = []
@@ -73,6 +94,7 @@ class FlowRemovals:
         if self.pending_deletes.pop(key, None) is not None:
             self.balancer.reset_connections([entry])
             return
+        self.restoring.pop(key, None)
         flow = self._table.flows.get(key)
         early = self._early_removals
         if early is not None and not self._table.remote_flows.is_synced and len(early) < ENDED_FLOWS_MAX:
@@ -113,28 +135,50 @@ class FlowRemovals:
             self._handle_expired_entry(flow, value)
         elif deleter_port != self.balancer.deleter_port or self._traffic.role.is_standby:
             self._traffic.observe_entry(flow, entry)
-            if state in (0, ESTABLISHED) and self._is_routed and self._traffic.find_carrier(flow) is Carrier.THIS:
-                flow.last_scan = self._table.scan_number + 1  # the route may just have moved, so a later scan decides
-            elif not self._end_if_carried(flow, value):
-                self.keys_to_restore.append(flow.key)
+            self._flushed_until_scan = self._table.scan_number + _FLUSH_SCANS
+            if self._restores_deleted_flows:
+                self._keep_deleted_flow(flow, value)
+            elif self._end_if_carried(flow, value):
+                return
+            self.keys_to_restore.append(flow.key)
+            if entry.protocol != TCP and not self._queue.has_stale_events:
+                self.restoring[flow.key] = self._table.scan_number
         elif (state and state not in HALF_OPEN_STATES) or get_route(entry) in self.balancer.ending_routes:
             self._cut_flow(flow, value)
         else:
             self._end_flow(flow, value)
 
+    def displaces_deleted_entry(self, key: bytes, value: bytes) -> bool:
+        """Returns whether an entry comes from a datagram that was faster than the restoration of its flow. The backend
+        knows the flow by its old translation, so the restoration replaces that entry."""
+        record = self._table.remote_flows.get_live(key) if key in self.restoring else None
+        return record is not None and not has_same_nat(value, record)
+
     @property
-    def _is_routed(self) -> bool:
-        return self._traffic.role is GatewayRole.ACTIVE_ACTIVE or bool(self._table.scope.return_addresses)
+    def _restores_deleted_flows(self) -> bool:
+        """Whether a deletion ends no flow, even one that this gateway carries. A standby carries none."""
+        role = self._traffic.role
+        return role is GatewayRole.ACTIVE_ACTIVE or (self.has_services and not role.is_standby)
 
     def _end_if_carried(self, flow: LocalFlow, value: bytes) -> bool:
         """Removes a flow, and returns whether its record ends. That has counters only if they prove the authority."""
         carrier = self._traffic.find_carrier(flow)
-        is_carried = carrier is Carrier.THIS or (carrier is Carrier.ADDRESS_HOLDER and not self._is_routed)
+        is_routed = self._traffic.role is GatewayRole.ACTIVE_ACTIVE or bool(self._table.scope.return_addresses)
+        is_carried = carrier is Carrier.THIS or (carrier is Carrier.ADDRESS_HOLDER and not is_routed)
         if is_carried:
             self._end_flow(flow, value if carrier is Carrier.THIS else replace_counters(value, NO_COUNTS))
         else:
             self._keep_record(flow)
         return is_carried
+
+    def _keep_deleted_flow(self, flow: LocalFlow, value: bytes) -> None:
+        """Keeps the record from which a flow is installed again, also if the cluster does not have that yet."""
+        is_one_way = flow.written_ms >= 0 and not value[STICKY_FLAGS_OFFSET] & SEEN_REPLY  # `_keep_record` forgets it
+        if is_one_way or self._queue.has_pending_write(flow):
+            self.remove(flow)
+            self._queue.retain_unwritten_record(flow, max(flow.value[:8], value[:8]) + value[8:])
+        else:
+            self._keep_record(flow)
 
     def _handle_expired_entry(self, flow: LocalFlow, value: bytes) -> None:
         table, state = self._table, value[STATE_OFFSET]
@@ -189,14 +233,16 @@ class FlowRemovals:
     def handle_missing_flow(self, key: bytes, value: bytes) -> None:
         """Handles a flow whose conntrack entry was removed while no agent was running. `value` is its current record.
 
-        The connection has ended if its packets can only have come here. Otherwise the entry may have been a copy."""
+        The connection has ended if its packets can only have come here. Otherwise the entry may have been a copy. With
+        services, the rules record the closes of translated connections, so any other has been deleted and stays."""
         flow = LocalFlow(key, value, self._table.scan_number)
         if not self._traffic.find_carrier(flow).is_this_gateway:
             return
-        if times_ms(value)[0] - self._table.grace_ms > self._table.now_ms:
-            self._queue.add_end_record(flow, replace_counters(value, NO_COUNTS))
-        else:  # it may simply have expired
+        entry = record_to_entry(key, value, 0)
+        if times_ms(value)[0] - self._table.grace_ms <= self._table.now_ms:  # it may simply have expired
             self._table.remote_flows.remove(key)
+        elif not (self.has_services and entry is not None and entry.reply_source != entry.destination):
+            self._queue.add_end_record(flow, replace_counters(value, NO_COUNTS))
 
     def handle_unattended_close(self, key: bytes, value: bytes, age_s: float) -> None:
         """Handles a missing flow whose FIN or RST has passed while no agent was running. A later record may belong to
@@ -208,6 +254,7 @@ class FlowRemovals:
         """Removes the flows that a scan did not find. Returns the number of those that may still be alive."""
         table, lost_count = self._table, 0
         is_first_scan = table.scan_number <= self._traffic.takeover_scan + 1
+        was_flushed = table.scan_number <= self._flushed_until_scan
         for flow in missing:
             has_expired = times_ms(flow.value)[0] - table.grace_ms <= table.now_ms
             is_closed = flow.value[STATE_OFFSET] in CLOSED_STATES
@@ -215,6 +262,9 @@ class FlowRemovals:
                 self._handle_expired_entry(flow, flow.value)
             elif is_first_scan and not self._traffic.has_packets_since_release(flow):  # a standby has lost it
                 self._keep_record(flow)
+                lost_count += 1
+            elif was_flushed and self._restores_deleted_flows:
+                self._keep_deleted_flow(flow, flow.value)
                 lost_count += 1
             else:
                 lost_count += not self._end_if_carried(flow, flow.value)
@@ -224,6 +274,7 @@ class FlowRemovals:
         self._early_removals = self.had_cut_record = None
         self.missed_updates.clear()
         self.pending_deletes = {key: scan for key, scan in self.pending_deletes.items() if scan == table.scan_number}
+        self.restoring = {key: scan for key, scan in self.restoring.items() if scan == table.scan_number}
         return lost_count
 
     # --- Cuts from other gateways

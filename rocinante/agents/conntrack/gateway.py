@@ -142,6 +142,7 @@ class Gateway:
     def attach_balancer(self, balancer: LocalBalancer) -> None:
         """Connects the balancer of a gateway with services. Call it before `start`."""
         self._local_flows.removals.balancer = balancer
+        self._local_flows.removals.has_services = True
 
     @property
     def is_withdrawn(self) -> bool:

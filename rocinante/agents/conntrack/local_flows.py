@@ -153,6 +153,8 @@ class LocalFlows:
         if key in self.removals.pending_deletes:
             self.removals.entries_to_recheck.append(entry)
             return
+        if self.removals.restoring and self.removals.displaces_deleted_entry(key, value):
+            return
         flow = self.get(key)
         if flow is None or (from_event and is_tuple_reused(value, flow.value)):
             if not (from_dump and self._has_ended_during_scan(key)):

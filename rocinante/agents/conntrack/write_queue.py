@@ -217,6 +217,12 @@ class WriteQueue:
             if (flow.confirmed_ms < 0 or has_unsynced_seqadj) and not self.has_stale_events:
                 self._add_final_record(flow, flow.value)
 
+    def retain_unwritten_record(self, flow: LocalFlow, value: bytes) -> None:
+        """Retains and writes the latest state of a deleted entry. The copy that replaces it will not be written."""
+        self._remote_flows.retain_local_record(flow.key, value)
+        if not self.has_stale_events:
+            self._add_final_record(flow, value)
+
     def _add_final_record(self, flow: LocalFlow, value: bytes) -> None:
         """Queues the final record of a flow that was removed from the kernel."""
         flow.value = value

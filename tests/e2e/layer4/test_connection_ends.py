@@ -102,13 +102,13 @@ def test_udp_flows_leave_a_dead_backend_only_when_it_stops_responding_on_them(la
 
 
 @pytest.mark.extended
-def test_deleted_entries_and_closes_during_a_restart_end_their_records_without_a_reset(lab):
+def test_closes_during_a_restart_end_their_records_and_deletions_do_not(lab):
     first, second = lab.gateways
     flows = [flow for group in open_connections(lab) for flow in group]
-    deleted, closed, aborted, kept = (flows[start::4] for start in range(4))
-    for flow in deleted:
-        first.host.run("conntrack", "-D", "--orig-src", flow.source)
-    lab.wait_for("the records end", lambda: lab.node.count_connections() == len(flows) - len(deleted))
+    closed, aborted, kept = (flows[start::3] for start in range(3))
+    first.host.run("conntrack", "-D", "--orig-src", kept[0].source)
+    first.host.run("conntrack", "-F")
+    lab.wait_for("the entries are back", lambda: len(first.list_flows()) == len(flows))
 
     first.shorten_timeouts(15)
     first.stop_agent()
@@ -117,6 +117,7 @@ def test_deleted_entries_and_closes_during_a_restart_end_their_records_without_a
     for flow in aborted:
         flow.abort()
     lab.wait_for("the gateway has seen that", lambda: len(first.list_flows()) == len(kept))
+    first.host.run("conntrack", "-F")
     first.start_agent()
     lab.wait_until_healthy()
     lab.wait_for_replication()

@@ -146,7 +146,7 @@ def test_gateway_announces_the_service_only_while_it_can_serve(tmp_path_factory)
 
         lab.set_announcing(first, is_announcing=False)
         lab.wait_for_route(router, SERVICE, "10.1.1.12")
-        flush_unused_gateways(lab, flows)
+        flush_gateways(lab, flows)
         lab.set_announcing(first, is_announcing=True)
         assert_served_by("10.1.1.11", "10.1.1.12")
 
@@ -206,14 +206,14 @@ def fail_over_to_dc2(lab, servers):
     wait_for_backends(1)
 
 
-def flush_unused_gateways(lab, flows):
-    """Flushes the gateway that was just withdrawn, and the idle one. Both install the entries again."""
-    withdrawn, carrier, idle = lab.gateways
+def flush_gateways(lab, flows):
+    """Flushes a gateway that was just withdrawn, the one that has its traffic, and an idle one."""
+    carrier = lab.gateways[1]
     with closing(Caller([flow for flow in flows if flow.kind == UDP])):  # or they would expire
-        for gateway in (withdrawn, idle):
+        for gateway in lab.gateways:
             gateway.host.run("conntrack", "-F")
+        lab.wait_for("the entries are back", lambda: len(carrier.list_flows()) >= len(flows))
         lab.wait_for_replication()
-    assert len(carrier.list_flows()) >= len(flows)
     assert_all_work(flows)
 
 

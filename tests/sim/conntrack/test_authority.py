@@ -141,23 +141,6 @@ def test_deleted_copy_is_installed_again_at_once(gateways):
     assert gateways.remote.site.history == history
 
 
-@pytest.mark.parametrize("age_s", [0.3, 5])
-@pytest.mark.parametrize("has_packet", [True, False])
-@pytest.mark.parametrize("is_updated", [False, True])
-def test_first_packet_gives_authority_however_new_the_copy_is(monkeypatch, age_s, has_packet, is_updated):
-    gateways = Gateways(monkeypatch, idle_s=SETTLE_S if is_updated else age_s)
-    if is_updated:
-        gateways.change_mark(gateways.first)
-        gateways.wait(age_s)
-    if has_packet:
-        assert gateways.exchange(gateways.second)
-    gateways.wait(0.3)
-    gateways.delete(gateways.second)
-    gateways.wait(2 * SCAN_S + 1)
-    assert gateways.has_had_end() == has_packet
-    gateways.assert_unharmed()  # the first gateway has not learned that the client has moved
-
-
 def test_copy_has_no_authority_after_a_restart(gateways):
     gateways.remote.agent.stop()
     gateways.start_agent(gateways.remote)
@@ -192,79 +175,14 @@ def test_copy_that_is_deleted_while_the_agent_is_stopped_is_restored(gateways):
     gateways.assert_unharmed()
 
 
-@pytest.mark.parametrize("has_services", [True, False])
-@pytest.mark.parametrize("carrier", ["first", "remote"])
-def test_deletion_at_the_carrier_ends_the_flow_without_a_reset(monkeypatch, carrier, has_services):
-    gateways = Gateways(monkeypatch, has_services=has_services)
-    assert gateways.exchange(getattr(gateways, carrier))
-    gateways.wait(SCAN_S)
-    gateways.delete(getattr(gateways, carrier))
-    gateways.wait(2 * SCAN_S + 1)
-    assert not gateways.has_record()
-    gateways.assert_ended()
-    assert not any(balancer.resets for balancer in gateways.balancers.values())
-
-
-@pytest.mark.parametrize("has_moved", [False, True])
-def test_counters_keep_the_authority_through_a_restart_unless_the_client_has_moved(gateways, has_moved):
-    gateways.first.agent.stop()
-    for _ in range(9 * has_moved):
-        assert gateways.exchange(gateways.remote)
-    gateways.wait(SCAN_S)
-    gateways.remote.agent.stop()
-    gateways.start_agent(gateways.first)
-    gateways.wait(1)
-    gateways.delete(gateways.first)
-    gateways.wait(2 * SCAN_S + 1)
-    assert gateways.has_had_end() != has_moved
-
-
-def test_responses_give_no_authority(gateways):
-    request = gateways.first.netlink.kernel.forward(gateways.ends.user.send(100, ACK))
-    assert gateways.remote.netlink.kernel.forward(gateways.ends.server.receive(request))
-    gateways.delete(gateways.remote)
-    gateways.assert_unharmed()
-    assert not gateways.has_had_end()
-
-
-def test_former_carrier_ends_nothing_once_it_has_learned_of_the_move(gateways):
-    assert gateways.exchange(gateways.remote)
+@pytest.mark.parametrize(("has_vrrp", "has_services"), [(False, False), (False, True), (True, True)])
+def test_deletion_at_the_carrier_ends_nothing_with_services_or_routes(monkeypatch, has_vrrp, has_services):
+    gateways = Gateways(monkeypatch, has_vrrp=has_vrrp, has_services=has_services)
+    assert gateways.exchange(gateways.first)
     gateways.wait(SCAN_S)
     gateways.delete(gateways.first)
     gateways.assert_unharmed()
     assert not gateways.has_had_end()
-
-
-def test_idle_flow_survives_a_flush_after_another_one_has_moved(gateways):
-    idle, gateways.ends = gateways.ends, EndpointPair(TCP, (CLIENT, 20_001), (SERVER, 80))
-    assert gateways.exchange(gateways.first, SYN, 0)
-    gateways.wait(1)
-    assert gateways.exchange(gateways.remote)
-    gateways.wait(SCAN_S)
-    gateways.ends = idle
-    gateways.delete(gateways.first)
-    gateways.assert_unharmed()
-
-
-@pytest.mark.parametrize("is_stopped", [False, True])
-def test_gateway_that_has_counted_a_later_packet_undoes_a_deletion(gateways, is_stopped):
-    assert gateways.exchange(gateways.remote)
-    if is_stopped:
-        gateways.remote.agent.stop()
-    gateways.delete(gateways.first)
-    if is_stopped:
-        gateways.wait(SETTLE_S)
-        gateways.start_agent(gateways.remote)
-    gateways.assert_unharmed()
-
-
-@pytest.mark.parametrize("has_returned", [False, True])
-def test_withdrawn_gateway_ends_nothing(gateways, has_returned):
-    gateways.first.agent.gateway.is_withdrawn = True
-    gateways.wait(2 * has_returned)
-    gateways.first.agent.gateway.is_withdrawn = not has_returned
-    gateways.delete(gateways.first)
-    gateways.assert_unharmed()
 
 
 def test_flow_cut_overrules_the_carrier(gateways):
@@ -281,7 +199,7 @@ def test_flow_cut_overrules_the_carrier(gateways):
 @pytest.mark.parametrize("has_failed_over", [False, True])
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_flush_of_the_idle_master_harms_no_connection(monkeypatch, is_stopped, has_failed_over):
-    gateways = Gateways(monkeypatch, has_vrrp=True)
+    gateways = Gateways(monkeypatch, has_vrrp=True, has_services=False)
     if has_failed_over:  # the new master has had no packet
         gateways.first.set_active(False)
         gateways.second.set_active(True)
@@ -295,7 +213,7 @@ def test_flush_of_the_idle_master_harms_no_connection(monkeypatch, is_stopped, h
 
 
 def test_master_that_has_the_packets_overrules_the_idle_one(monkeypatch):
-    gateways = Gateways(monkeypatch, has_vrrp=True)
+    gateways = Gateways(monkeypatch, has_vrrp=True, has_services=False)
     gateways.delete(gateways.first)
     gateways.wait(ENDED_FLOW_TIMEOUT_S + 1)
     assert not gateways.list_holders()
@@ -303,7 +221,7 @@ def test_master_that_has_the_packets_overrules_the_idle_one(monkeypatch):
 
 
 def test_new_master_ends_a_flow_that_has_been_idle_since_the_takeover(monkeypatch):
-    gateways = Gateways(monkeypatch, has_vrrp=True)
+    gateways = Gateways(monkeypatch, has_vrrp=True, has_services=False)
     for host in gateways.hosts:
         host.set_active(host is gateways.second)
     gateways.wait(1)

@@ -235,10 +235,9 @@ def test_always_install_mode_applies_remote_flow_changes_to_kernel(
         wait_until(has_final_timeout, "the entry has its short final timeout")
 
 
-def test_externally_deleted_entry_is_reinstalled_only_if_it_is_a_copy(
+def test_externally_deleted_entries_are_reinstalled_if_all_gateways_are_active(
     flow_server: FlowServer, external_client: CtnetlinkClient, tmp_path: Path
 ) -> None:
-    """The record of the other one ends. A new connection with its tuple is not affected."""
     local, remote = make_entries(2)
     with run_agent(flow_server, tmp_path, InstallMode.ALWAYS) as agent:
         external_client.create([local])
@@ -246,11 +245,9 @@ def test_externally_deleted_entry_is_reinstalled_only_if_it_is_a_copy(
         wait_until(lambda: len(dump_table()) == 2, "both entries exist")
         flow_server.wait_for(lambda texts: len(texts) == 2)
         external_client.delete([local, remote])
-        flow_server.wait_for(lambda texts: len(texts) == 1)
         scan_number = agent.gateway._local_flows.table.scan_number
         wait_until(lambda: agent.gateway._local_flows.table.scan_number > scan_number + 3, "several more table scans")
-        assert [item[:4] for item in dump_table()] == [remote[:4]]
-        external_client.create([local])
+        assert {item[:4] for item in dump_table()} == {local[:4], remote[:4]}
         flow_server.wait_for(lambda texts: sum("ESTABLISHED" in text for text in texts) == 2)
         flow_server.client.flows.put(make_cut_record(remote_record(local)))
         wait_until(lambda: len(dump_table()) == 1, "the remote cut is applied")

@@ -122,6 +122,8 @@ class Invariants:
         self._scheduler = world.scheduler
         self._gateways: dict[RoutedGateway, GatewayFacts] = defaultdict(GatewayFacts)
         self._flows: dict[Flow, FlowFacts] = defaultdict(FlowFacts)
+        self._deleted_mappings: dict[Flow, Mapping | None] = {}
+        """The translation that a flow gets back, even if a datagram has begun it again since the deletion."""
 
     # --- what has happened
 
@@ -181,10 +183,9 @@ class Invariants:
             facts.witnesses.pop(gateway, None)
 
     def note_deletion(self, gateway: RoutedGateway, flow: Flow) -> None:
-        """Notes `conntrack -D`, which ends a flow only at a gateway that carries it."""
+        """Notes `conntrack -D`, which ends no flow. The gateway owes it again once its agent has restored the entry."""
         facts = self._flows[flow]
-        latest_at = max(facts.last_packet_at.values(), default=inf)
-        facts.is_cut |= facts.last_packet_at.get(gateway, -inf) >= latest_at - SCAN_S or bool(gateway.virtual_addresses)
+        self._deleted_mappings[flow] = flow.mapping
         self._release(flow, gateway)
         facts.witnesses.pop(gateway, None)
         self._gateways[gateway].ready = Period(self._scheduler.now + RESTORE_S)
@@ -230,6 +231,7 @@ class Invariants:
         # only by the gateway that they have passed.
         is_close = facts.used_at.get(mapping, -inf) > facts.used_at.get(flow.mapping, inf) - 2.0
         is_tie = mapping != flow.mapping and mapping in facts.used_at and (is_close or facts.origin is None)
+        is_tie |= mapping != flow.mapping and mapping == self._deleted_mappings.get(flow)
         if is_forwarded:
             facts.used_at[mapping] = now
         elif packet.destination != SERVICE_ADDRESS:  # the other translation may have won at this gateway

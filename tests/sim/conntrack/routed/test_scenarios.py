@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from itertools import permutations
 
 import pytest
@@ -16,7 +17,7 @@ from tests.sim.conntrack.fake_cluster import read_deadline_ms
 from tests.sim.conntrack.kernel.packet import ACK, RST, TCP, UDP
 
 from .invariants import ABSENCE_S, COPY_S, CUT_S, HANG_S, RESTORE_S, SCAN_S, SERVICE_S
-from .plan import Layout
+from .plan import Layout, Plan
 from .scripted import BUSY_S, IDLE_S, TWO_GATEWAYS, list_broken, open_flows, start
 from .traffic import Flow, FlowState
 from .world import Fault, World
@@ -141,7 +142,6 @@ def test_site_without_backends_serves_new_flows_with_failover() -> None:
 
 @pytest.mark.parametrize("is_move_known", [True, False])
 def test_flush_of_a_former_gateway_cuts_nothing_although_the_carriers_agent_is_down(*, is_move_known: bool) -> None:
-    """Until the carrier has reported the move, the former gateway does not install the entry again."""
     with start(TCP, layouts=TWO_GATEWAYS) as world:
         flow = world.traffic.open_flow(TCP, IDLE_S, has_nat=True)
         for datacenter in reversed(world.datacenters):
@@ -152,7 +152,7 @@ def test_flush_of_a_former_gateway_cuts_nothing_although_the_carriers_agent_is_d
         world.begin(Fault.AGENT_KILLED, world.gateways[0])
         world.delete_entries(world.gateways[1])
         world.run_for(CUT_S)
-        assert list_holders(world, flow) == world.gateways[: 1 + is_move_known]
+        assert list_holders(world, flow) == world.gateways
         world.move_route(world.datacenters[is_move_known])
         assert not list_broken(world, [flow])
 
@@ -450,16 +450,45 @@ def test_flush_just_after_the_route_has_moved_loses_no_idle_flow(layout: Layout,
         assert not list_broken(world, flows)
 
 
-def test_udp_flow_that_begins_again_after_a_flush_gets_its_new_copies_at_once() -> None:
+@pytest.mark.parametrize("layout", Layout, ids=lambda layout: layout.name.lower())
+@pytest.mark.parametrize("age_s", [0.03, SCAN_S], ids=["unshared", "shared"])
+def test_flush_of_all_gateways_ends_no_flow(layout: Layout, age_s: float) -> None:
+    options = replace(Plan().agent_options, sync_delay_s=1.0)
+    with start(TCP, UDP, layouts=(layout, Layout.SINGLE), agent_options=options) as world:
+        flows = [world.traffic.open_flow(protocol, IDLE_S) for protocol in (TCP, UDP) * 3]
+        world.run_for(age_s)
+        for gateway in world.gateways:
+            world.delete_entries(gateway)
+        world.run_for(1)
+        assert not list_broken(world, flows)
+        world.run_for(2 * SCAN_S + ENDED_FLOW_TIMEOUT_S)
+        world.move_route(world.datacenters[1])
+        assert not list_broken(world, flows[::2])
+
+
+def test_udp_flow_gets_its_translation_back_if_a_datagram_follows_a_flush_at_once() -> None:
     with start(UDP, layouts=TWO_GATEWAYS) as world:
         world.move_route(world.datacenters[0])
         (flow,) = open_flows(world, 1, BUSY_S)
         world.run_for(SCAN_S)
+        mapping = flow.mapping
         world.delete_entries(world.gateways[0])
         flow.send_request()
-        world.run_for(COPY_S + 1)
+        assert flow.mapping != mapping
+        world.run_for(2 * SCAN_S)
+        assert flow.mapping == mapping
         world.move_route(world.datacenters[1])
         assert not list_broken(world, [flow])
+
+
+def test_flush_of_a_master_without_its_agent_ends_no_connection() -> None:
+    with start(TCP, layouts=(Layout.VRRP,)) as world:
+        flows = open_flows(world, 2)
+        with fault(world, Fault.AGENT_STOPPED, world.gateways[0]):
+            world.run_for(2)
+            world.delete_entries(world.gateways[0])
+        world.run_for(COPY_S)
+        assert not list_broken(world, flows)
 
 
 def test_restarted_agent_replaces_the_handshake_of_a_connection_that_has_opened_elsewhere() -> None:

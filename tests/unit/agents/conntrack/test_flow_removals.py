@@ -359,15 +359,53 @@ def test_cut_from_another_gateway_resets_the_client_once_the_entry_is_deleted():
 
 
 @pytest.mark.parametrize("role", [GatewayRole.ACTIVE_ACTIVE, GatewayRole.ACTIVE])
-@pytest.mark.parametrize("flow", [TCP, UDP], ids=["tcp", "udp"])
-def test_routed_gateway_ends_a_deleted_flow_only_after_two_scans(role, flow):
-    gateway = create_gateway(role, return_addresses=frozenset([flow.reply_destination] * role.is_active))
-    gateway.add_original(flow)
-    gateway.local_flows.on_destroy(flow, FOREIGN_PORT)
-    gateway.scan()
-    assert len(gateway.local_flows) == 1
-    gateway.scan()
-    assert get_outcome(gateway) == "end"
+@pytest.mark.parametrize("connection", [TCP, UDP], ids=["tcp", "udp"])
+@pytest.mark.parametrize("is_written", [True, False])
+def test_gateway_with_services_restores_a_deleted_flow_that_it_carries(role, connection, is_written):
+    gateway = create_gateway(role)
+    removals = gateway.local_flows.removals
+    removals.has_services = True
+    gateway.local_flows.on_entry(connection)
+    if is_written:
+        gateway.flush()
+    (flow,) = gateway.local_flows.flows()
+    gateway.local_flows.on_destroy(connection, FOREIGN_PORT)
+    assert get_outcome(gateway) == ("retained" if is_written else "record")
+    assert removals.keys_to_restore == [flow.key]
+    assert gateway.remote_flows.get_live(flow.key)
+
+
+def test_deleted_flow_without_responses_is_restored():
+    gateway = create_gateway()
+    flow = gateway.add_original(one_way := UDP._replace(status=0x38))
+    gateway.local_flows.on_destroy(one_way, FOREIGN_PORT)
+    assert gateway.remote_flows.get_live(flow.key)
+
+
+@pytest.mark.parametrize(("scans_since_flush", "is_restored"), [(0, True), (1, True), (2, False)])
+def test_carried_flow_that_vanishes_without_an_event_is_restored_only_after_a_flush(scans_since_flush, is_restored):
+    gateway = create_gateway()
+    gateway.add_original(UDP)
+    gateway.local_flows.on_destroy(UDP, FOREIGN_PORT)
+    gateway.add_original(TCP)
+    for _ in range(scans_since_flush):
+        gateway.scan(TCP)
+    assert gateway.scan() == is_restored
+    assert get_outcome(gateway) == ("retained" if is_restored else "end")
+
+
+@pytest.mark.parametrize("event", ["none", "paused", "scans", "removed again"])
+def test_new_translation_of_a_deleted_udp_flow_is_ignored_only_during_its_restoration(event):
+    gateway = create_gateway()
+    gateway.add_original(UDP)
+    gateway.local_flows.queue.has_stale_events = event == "paused"
+    gateway.local_flows.on_destroy(UDP, FOREIGN_PORT)
+    if event == "scans":
+        gateway.scan()
+    elif event == "removed again":
+        expire(gateway, UDP)
+    gateway.local_flows.on_entry(UDP._replace(reply_destination_port=9))
+    assert len(gateway.local_flows) == (event != "none")
 
 
 @pytest.mark.parametrize(
@@ -377,5 +415,6 @@ def test_routed_pair_restores_a_deleted_copy(role, port):
     gateway = create_gateway(role, return_addresses=frozenset({TCP.reply_destination}))
     flow, removals = gateway.add_copy(TCP), gateway.local_flows.removals
     removals.balancer.deleter_port = BALANCER_PORT
+    removals.has_services = True
     gateway.local_flows.on_destroy(TCP, port)
     assert (get_outcome(gateway), removals.keys_to_restore) == ("retained", [flow.key])
