@@ -42,10 +42,17 @@
     - name: Look for steps that the host lacks
       rocinante.cluster.unfinished_upgrade: {}
       register: previous_upgrade
-      failed_when: false
       ignore_unreachable: true
       # Otherwise any_errors_fatal still aborts the play on an unreachable host.
       ignore_errors: true
+
+    - name: Verify that the check has run
+      ansible.builtin.fail:
+        msg: >-
+          Nothing was done. Cannot check whether {{ inventory_hostname }} has finished the previous upgrade:
+          {{ previous_upgrade.msg | default('') }} {{ previous_upgrade.module_stderr | default('') }}
+          Repair the host, or exclude it with --limit.
+      when: previous_upgrade is reachable and previous_upgrade.missing_step is undefined
 
     - name: Verify that the previous upgrade is finished
       ansible.builtin.fail:

@@ -12,18 +12,22 @@ ROOT = Path("/")
 _PORT_DROP_IN: Final = "etc/systemd/system/rocinante-affinity.service.d/tcp-port.conf"
 _UNITS: Final = "etc/systemd/system/multi-user.target.wants"
 _BEFORE_0_11: Final = re.compile(r"0\.(\d|10)\.")
+_NOT_INSTALLED_STATUS: Final = 1
 
 
 def _read(path: str) -> str:
-    with suppress(OSError):
+    with suppress(FileNotFoundError):
         return (ROOT / path).read_text(errors="replace")
     return ""
 
 
 def _query_version() -> str:
-    with suppress(OSError):
+    with suppress(FileNotFoundError):
         command = ("dpkg-query", "--show", "--showformat=${Version}", "rocinante")
-        return subprocess.run(command, capture_output=True, text=True, check=False).stdout
+        query = subprocess.run(command, capture_output=True, text=True, check=False)
+        if query.returncode not in (0, _NOT_INSTALLED_STATUS):
+            raise OSError(f"dpkg-query failed with status {query.returncode}: {query.stderr.strip()}")
+        return query.stdout
     return ""
 
 
@@ -43,7 +47,8 @@ def _has_outdated_proxy() -> bool:
 
 
 def find_missing_step() -> str:
-    """Returns the first missing step as the rest of a sentence about the host, or "" if there is none."""
+    """Returns the first missing step as the rest of a sentence about the host, or "" if there is none. Raises
+    OSError if the state of the host cannot be read."""
     version = _query_version()
     if _BEFORE_0_11.match(version):
         return f"has release {version}: run upgrade.yml and then site.yml"

@@ -62,6 +62,14 @@ def test_missing_step_is_found(
     assert module.find_missing_step().partition(":")[0] == expected
 
 
+def test_unreadable_file_is_not_taken_for_a_missing_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    module = import_plugin("module_utils.unfinished_upgrade")
+    monkeypatch.setattr(module, "ROOT", tmp_path)
+    (tmp_path / "etc/rocinante/proxy.json").mkdir(parents=True)
+    with pytest.raises(IsADirectoryError):
+        module.find_missing_step()
+
+
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[SecureHosts]:
     with closing(SecureHosts(tmp_path)) as hosts:
@@ -75,11 +83,11 @@ def read_hosts(hosts: SecureHosts) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in paths if path.is_file()}
 
 
-def assert_refused(hosts: SecureHosts, playbook: str, cause: str) -> None:
+def assert_refused(hosts: SecureHosts, playbook: str, cause: str, refusal: str = REFUSAL) -> None:
     files = read_hosts(hosts)
     status, failure = hosts.run_playbook(f"playbooks/{playbook}.yml")
     assert status == 2
-    assert REFUSAL in failure
+    assert refusal in failure
     assert cause in failure
     assert "Changed: nothing" in (hosts.root / "play.log").read_text()
     assert read_hosts(hosts) == files
@@ -120,3 +128,17 @@ def test_upgrade_refuses_a_proxy_with_the_files_of_0_10(hosts: SecureHosts) -> N
     (hosts.root / "proxy/units/multi-user.target.wants/rocinante-affinity.service").touch()
     (hosts.root / "proxy/etc/proxy.json").write_text(json.dumps({"package": "0.10.0"}))
     assert_refused(hosts, "upgrade", "proxy has proxy files that an earlier release generated")
+
+
+@pytest.mark.extended
+@pytest.mark.root
+def test_playbook_refuses_a_host_on_which_the_check_crashes(hosts: SecureHosts) -> None:
+    (hosts.root / "proxy/python").write_text("#!/bin/sh\necho Segmentation fault >&2\nexit 139\n")
+    assert_refused(hosts, "upgrade", "Segmentation fault", "Cannot check whether proxy has finished")
+
+
+@pytest.mark.extended
+@pytest.mark.root
+def test_playbook_refuses_a_host_whose_release_is_unknown(hosts: SecureHosts) -> None:
+    hosts.write_script("dpkg-query", "echo corrupt database >&2\nexit 2\n")
+    assert_refused(hosts, "upgrade", "corrupt database", "Cannot check whether")
