@@ -16,6 +16,7 @@ NAME_FORMAT: Final = f"letters, digits, '.', '_' and '-' (at most {NAME_BYTES_MA
 _NAME_FORMAT: Final = r"[A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?"
 _DNS_LABEL_PATTERN: Final = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?")
 _NUMERIC_LABEL_PATTERN: Final = r"[0-9]+|0x[0-9a-f]*"
+_OCTETS: Final = frozenset(map(str, range(256)))
 JSON_SAFE_INT_MAX: Final = 2**53
 """The largest integer that JavaScript and jq read from JSON without rounding."""
 ServerId = int
@@ -28,8 +29,16 @@ def is_valid_name(text: str) -> bool:
     return len(text) <= NAME_BYTES_MAX and re.fullmatch(_NAME_FORMAT, text) is not None
 
 
+def _is_canonical_ipv4(address: str) -> bool:
+    """Recognizes the most common addresses without `ipaddress`, whose import would slow down each command."""
+    octets = address.split(".")
+    return len(octets) == 4 and _OCTETS.issuperset(octets)
+
+
 def is_ip(address: str) -> bool:
     """Returns whether the address is an IP address rather than a host name."""
+    if _is_canonical_ipv4(address):
+        return True
     try:
         ipaddress.ip_address(address)
     except ValueError:
@@ -47,6 +56,8 @@ def normalize_address(address: str) -> str:
 
     An IP address is compressed. A host name is lowercased, and its trailing dot is removed. Raises ValueError with the
     reason if the address is invalid."""
+    if _is_canonical_ipv4(address):
+        return address
     try:
         return str(ipaddress.ip_address(address))
     except ValueError:

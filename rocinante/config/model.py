@@ -4,7 +4,6 @@ Each option is a field declared as `option(YAML_KEY, DEFAULT, MINIMUM, MAXIMUM, 
 declarations, and a test compares them with `packaging/rocinante.example.yaml`. An instance returned by `load_config` is
 valid and needs no further checks."""
 
-from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 from typing import Any, Final
@@ -15,6 +14,7 @@ from rocinante.identity import cluster_id, format_endpoint, server_id
 from rocinante.net.secret import SecretTlsFiles
 from rocinante.net.tls import TlsFiles
 from rocinante.net.tokens import TokenSet
+from rocinante.records import FrozenRecord
 
 _TEN_YEARS_S: Final = 315_360_000
 NO_FILE: Final = Path()
@@ -61,8 +61,7 @@ class LogLevel(StrEnum):
     ERROR = "error"
 
 
-@dataclass(frozen=True, slots=True)
-class TimerOptions:
+class TimerOptions(FrozenRecord):
     """Raft timing options.
 
     A follower starts an election after one to two times `election_ms` without a message from the leader (Raft paper,
@@ -77,8 +76,7 @@ class TimerOptions:
     """Time that a request waits for its commit or read index if the client sets no deadline."""
 
 
-@dataclass(frozen=True, slots=True)
-class LeaderRotationOptions:
+class LeaderRotationOptions(FrozenRecord):
     """Options for rotating the leader at random intervals between `min_seconds` and `max_seconds`."""
 
     mode: LeaderRotationMode = option("mode", LeaderRotationMode.OFF)
@@ -86,8 +84,7 @@ class LeaderRotationOptions:
     max_seconds: int = option("maxSeconds", 600, 1, 604_800, "s")
 
 
-@dataclass(frozen=True, slots=True)
-class StorageOptions:
+class StorageOptions(FrozenRecord):
     """Options for the location and retention of the Raft log and snapshots."""
 
     engine: StorageEngine = option("engine", StorageEngine.LEVELDB)
@@ -110,8 +107,7 @@ class StorageOptions:
     leadership. If no other node can take over, writes are rejected, but reads continue."""
 
 
-@dataclass(frozen=True, slots=True)
-class IngressLimits:
+class IngressLimits(FrozenRecord):
     """Limits for a node's queue of pending Raft proposals and for the size of the stored keys.
 
     When a limit is reached, clients get RESOURCE_EXHAUSTED (HTTP 429)."""
@@ -127,8 +123,7 @@ def _flow_timeout_option(key: str, default: int) -> Any:
     return option(key, default, 1, _TEN_YEARS_S, "s")
 
 
-@dataclass(frozen=True, slots=True)
-class FlowTimeouts:
+class FlowTimeouts(FrozenRecord):
     """Flow timeouts in seconds, applied to records that are written without a deadline.
 
     The names (apart from spelling) and defaults are those of conntrack. See
@@ -173,8 +168,7 @@ class FlowTimeouts:
     """Timeout for all other protocols."""
 
 
-@dataclass(frozen=True, slots=True)
-class FlowOptions:
+class FlowOptions(FrozenRecord):
     """Limits and timeouts of the flow table.
 
     The limits apply to the flows of all origins combined. An alarm is raised at 90 %. Above a limit, batches with new
@@ -189,26 +183,22 @@ class FlowOptions:
     """Per-zone timeout overrides. Timeouts that a zone does not set are inherited from `timeouts`."""
 
 
-@dataclass(frozen=True, slots=True)
-class LogOptions:
+class LogOptions(FrozenRecord):
     level: LogLevel = option("level", LogLevel.INFO)
 
 
-@dataclass(frozen=True, slots=True)
-class GrpcOptions:
+class GrpcOptions(FrozenRecord):
     transport: GrpcTransport = option("transport", GrpcTransport.LEAN)
 
 
-@dataclass(frozen=True, slots=True)
-class RestOptions:
+class RestOptions(FrozenRecord):
     allowed_hosts: tuple[str, ...] = option("allowedHosts", ())
     """Names allowed in the Host header in addition to this host's own addresses and names. The check prevents DNS
     rebinding (CVE-2018-1098)."""
     threads: int = option("threads", limits.REST_THREADS, 1, 256, "threads")
 
 
-@dataclass(frozen=True, slots=True)
-class AuthOptions:
+class AuthOptions(FrozenRecord):
     secret_file: Path = option("secretFile", NO_FILE)
     """Path of the cluster secret (net/secret.py) on each host. `load_config` sets it if the default file exists."""
     token_file: Path = option("tokenFile", NO_FILE)
@@ -231,8 +221,7 @@ class AuthOptions:
         return self.node_token_file is not None or self.access_file != NO_FILE
 
 
-@dataclass(frozen=True, slots=True)
-class TlsOptions:
+class TlsOptions(FrozenRecord):
     """Options for TLS on all ports and all connections to other nodes. The three files replace the certificates from
     the secret."""
 
@@ -250,8 +239,7 @@ class TlsOptions:
         return None if self.certificate == NO_FILE else TlsFiles(self.authority, self.certificate, self.key)
 
 
-@dataclass(frozen=True, slots=True)
-class DatacenterLinkOptions:
+class DatacenterLinkOptions(FrozenRecord):
     """Options for this cluster's replication links to remote datacenters."""
 
     hold_seconds: int = option("holdSeconds", 120, 0, 604_800, "s")
@@ -268,8 +256,7 @@ class DatacenterLinkOptions:
     prefixes are sorted and do not overlap."""
 
 
-@dataclass(frozen=True, slots=True)
-class NodeConfig:
+class NodeConfig(FrozenRecord):
     """The configuration of one node: an entry of the `controllers` list."""
 
     name: str
@@ -300,8 +287,7 @@ class NodeConfig:
         return format_endpoint(self.address, self.rest)
 
 
-@dataclass(frozen=True, slots=True)
-class DatacenterConfig:
+class DatacenterConfig(FrozenRecord):
     """The configuration of a remote datacenter, which is a separate cluster."""
 
     name: str
@@ -311,8 +297,7 @@ class DatacenterConfig:
     """The file with this cluster's token for it. Without one, the nodes present their own token."""
 
 
-@dataclass(frozen=True, slots=True)
-class ClusterConfig:
+class ClusterConfig(FrozenRecord):
     """The complete cluster configuration, parsed from the `artifact` section of the YAML file."""
 
     name: str

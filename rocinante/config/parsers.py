@@ -7,10 +7,10 @@ import difflib
 import ipaddress
 import re
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import field
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import yaml
 
@@ -21,6 +21,7 @@ from rocinante.identity import NAME_FORMAT, is_ip, is_valid_name, normalize_addr
 
 _HOST_PATTERN: Final = re.compile(r"(?=.{1,253}$)[A-Za-z0-9_](?:[A-Za-z0-9._-]*[A-Za-z0-9])?")
 _INTEGER_PATTERN: Final = re.compile(r"[-+]?[0-9](?:_?[0-9]){0,17}")
+_MULTICAST_FIRST_OCTETS: Final = range(224, 240)
 _QUOTED_CHARACTERS_MAX: Final = 60
 _SECRET_PATH_PATTERN: Final = re.compile(r"artifact\.cluster\.(auth|tls\.key|datacenters.*\.tokenFile)(\.|$)")
 """The options where a token or a private key may be pasted in place of a path. Errors never quote their values."""
@@ -405,9 +406,11 @@ class ConfigSection:
 
 def _is_unusable_address(address: str) -> bool:
     """Returns whether an IP address is unreachable from other hosts, or means something different on each host."""
-    ip = ipaddress.ip_address(address)
-    scoped = isinstance(ip, ipaddress.IPv6Address) and ip.scope_id is not None
-    return ip.is_unspecified or ip.is_multicast or scoped or address == "255.255.255.255"
+    if ":" not in address:
+        first_octet = int(address.partition(".")[0])
+        return first_octet in _MULTICAST_FIRST_OCTETS or address in (_WILDCARD_IPV4, "255.255.255.255")
+    ip = ipaddress.IPv6Address(address)
+    return ip.is_unspecified or ip.is_multicast or ip.scope_id is not None
 
 
 def is_null(node: yaml.Node | None) -> bool:
@@ -447,8 +450,7 @@ OPTION_METADATA_KEY: Final = "rocinante.option"
 """The key under which a dataclass field's metadata stores its `ConfigOptionSpec`."""
 
 
-@dataclass(frozen=True, slots=True)
-class ConfigOptionSpec:
+class ConfigOptionSpec(NamedTuple):
     """The declaration of one configuration option, used by `load.py` and the documentation."""
 
     key: str

@@ -13,7 +13,6 @@ import secrets
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar, Final
 
@@ -40,7 +39,6 @@ def create_secret(*, allows_anonymous: bool = False) -> str:
     )
 
 
-@dataclass(frozen=True, slots=True)
 class SecretTlsFiles(TlsFiles):
     """TLS files that all derive from the secret in `authority`."""
 

@@ -7,7 +7,6 @@ import math
 import os
 import ssl
 import stat
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar, Final, NamedTuple
 
@@ -18,6 +17,7 @@ from rocinante.net.certificates import (
     parse_authorities,
 )
 from rocinante.net.tokens import resolve_client_token, split_token
+from rocinante.records import FrozenRecord
 
 CA_CERT_ENV_VAR: Final = "ROCINANTE_CACERT"
 CERT_ENV_VAR: Final = "ROCINANTE_CERT"
@@ -29,8 +29,7 @@ _UNKNOWN_CA_CODES: Final = (19, 20)
 _DAMAGED_TOKEN: Final = "the CA certificate in the token is damaged: copy the token again"
 
 
-@dataclass(frozen=True, slots=True)
-class TlsFiles:
+class TlsFiles(FrozenRecord):
     """The paths of the CA certificate, the process's own certificate, and its private key."""
 
     authority: Path | tuple[bytes, ...]
