@@ -196,7 +196,8 @@ class ClientChannel:
             raise ConnectionRefusedError(errno.ECONNREFUSED, "nothing is listening on this port")
         if tls is not None:
             sock.settimeout(max(0.001, deadline_s - time.monotonic()))
-            sock = self._socket = tls.wrap_socket(sock, server_hostname=host)
+            name = host.encode() if is_ip(host) else host  # as bytes, an address needs no codec
+            sock = self._socket = tls.wrap_socket(sock, server_hostname=name)
         sock.sendall(self._http2.data_to_send())
         size = 0
         while size <= _FRAME_TYPE_OFFSET:

@@ -1,6 +1,7 @@
 """The state that all sub-clients of a client share: endpoints, session and transport, with one method for each retry
 policy."""
 
+import os
 import random
 import time
 from abc import ABC, abstractmethod
@@ -9,7 +10,6 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from math import inf
 from pathlib import Path
-from secrets import token_hex
 from typing import Protocol, Self, TypedDict
 from weakref import WeakSet
 lazy import logging
@@ -106,7 +106,7 @@ class Connection:
         self._seeds, self._discover = self._parse_endpoints(endpoints), discover
         self._timeout_s, self._try_timeout_s = check_timeout(timeout_s), check_timeout(try_timeout_s)
         self._token, self._tls = resolve_client_token(token), resolve_client_tls_files(cacert, cert, key, token=token)
-        self.reader = token_hex(8)
+        self.reader = os.urandom(8).hex()
         """Random ID that identifies this client's watches, so that they receive the client's own writes only once,
         after the commit."""
         self.datacenters: set[str] = set()

@@ -9,7 +9,6 @@ import os
 import random
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Final
 
 from rocinante.client import constants
@@ -52,15 +51,15 @@ def parse_endpoints(endpoints: str | Iterable[str] | None) -> tuple[str, ...]:
     return parsed
 
 
-@dataclass(slots=True)
 class _EndpointHealth:
     """The number of consecutive failures of an endpoint, and the time until which other endpoints are preferred to
     it."""
 
-    failures: int = 0
-    cooldown_until_s: float = 0.0
-    is_certain: bool = False
-    """Whether any of the failures had the full connect timeout."""
+    def __init__(self) -> None:
+        self.failures = 0
+        self.cooldown_until_s = 0.0
+        self.is_certain = False
+        """Whether any of the failures had the full connect timeout."""
 
 
 class EndpointSelector:

@@ -23,7 +23,6 @@ stored the rejection under the old one."""
 
 import random
 from collections.abc import Callable, Collection
-from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum
 from typing import Final, NamedTuple
 
@@ -44,7 +43,7 @@ from rocinante.errors import (
     Unavailable,
     error_of,
 )
-from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S, CLIENT_TIMEOUT_S_MAX
+from rocinante.limits import CLIENT_TIMEOUT_S_MAX
 
 
 def check_timeout(timeout_s: float) -> float:
@@ -158,18 +157,25 @@ class AttemptParams(NamedTuple):
     ref: WriteRequestId | None
 
 
-@dataclass(slots=True, weakref_slot=True, eq=False)
 class ClientCallContext:
     """The state that all calls of a client share: the endpoint selector, the default timeouts and the closed flag."""
 
-    router: EndpointSelector
-    _: KW_ONLY
-    timeout_s: float
-    try_timeout_s: float = CLIENT_ATTEMPT_TIMEOUT_S
-    """Timeout of one attempt, after which another node is tried."""
-    clock: Callable[[], float]
-    rng: random.Random
-    _closed: TaskAwareEvent = field(default_factory=TaskAwareEvent, init=False)
+    def __init__(
+        self,
+        router: EndpointSelector,
+        *,
+        timeout_s: float,
+        try_timeout_s: float,
+        clock: Callable[[], float],
+        rng: random.Random,
+    ) -> None:
+        self.router = router
+        self.timeout_s = timeout_s
+        self.try_timeout_s = try_timeout_s
+        """Timeout of one attempt, after which another node is tried."""
+        self.clock = clock
+        self.rng = rng
+        self._closed = TaskAwareEvent()
 
     def close(self) -> None:
         """Rejects new calls, and immediately fails calls that are backing off with Unavailable."""
@@ -193,43 +199,54 @@ class ClientCallContext:
         return Backoff(CLIENT_BACKOFF_S, CLIENT_BACKOFF_S_MAX, self.rng)
 
 
-@dataclass(slots=True, eq=False)
 class RetryingCall:
     """The retry policy and retry state of one call."""
 
-    caller: ClientCallContext
-    deadline: Deadline
-    _: KW_ONLY
-    sessions: SessionTracker | None = None
-    """Set for a write with a request ID, which is safe to retry after any failure."""
-    is_idempotent: bool = True
-    """Whether a call without a session is safe to execute twice. A read is, but adding a member is not."""
-    timeout_factor: float = 1.0
-    """Multiplier for the client's `try_timeout_s` that gives the timeout of one attempt. It doubles whenever a response
-    is lost."""
-    endpoint: str | None = None
-    """If set, only this node is tried."""
-    is_once: bool = False
-    """Whether each node is tried at most once, for callers to whom an unresponsive node is a meaningful result."""
-    keeps_request_id: bool = False
-    """Whether the write keeps its request ID when `run` fails, so that it can `resume`. The owner must then end the
-    `ticket`."""
-    final_reason: Reason | None = None
-    """An error with this reason is not retried."""
-    outcome_unknown: bool = field(default=False, init=False)
-    """Whether any attempt may have been executed."""
-    ticket: InFlightWrite | None = field(default=None, init=False)
-    last_error: RocinanteError | None = field(default=None, init=False)
-    _tried: set[str] = field(default_factory=set, init=False)
-    _accepting: set[str] = field(default_factory=set, init=False)
-    """The nodes that have accepted the credentials, but could not serve the call yet, as during an election."""
-    _errors_by_node: dict[str, str] = field(default_factory=dict, init=False)
-    """The last error message from each node."""
-    _replaced_error: str = field(default="", init=False)
-    """The node of the last attempt with its previous error message, if that was a different one."""
-    _unavailable_reason: str = field(default="", init=False)
-    """The last `Reason` with which a node was unavailable."""
-    _backoff: Backoff | None = field(default=None, init=False)
+    def __init__(
+        self,
+        caller: ClientCallContext,
+        deadline: Deadline,
+        *,
+        sessions: SessionTracker | None = None,
+        is_idempotent: bool = True,
+        timeout_factor: float = 1.0,
+        endpoint: str | None = None,
+        is_once: bool = False,
+        keeps_request_id: bool = False,
+        final_reason: Reason | None = None,
+    ) -> None:
+        self.caller = caller
+        self.deadline = deadline
+        self.sessions = sessions
+        """Set for a write with a request ID, which is safe to retry after any failure."""
+        self.is_idempotent = is_idempotent
+        """Whether a call without a session is safe to execute twice. A read is, but adding a member is not."""
+        self.timeout_factor = timeout_factor
+        """Multiplier for the client's `try_timeout_s` that gives the timeout of one attempt. It doubles whenever a
+        response is lost."""
+        self.endpoint = endpoint
+        """If set, only this node is tried."""
+        self.is_once = is_once
+        """Whether each node is tried at most once, for callers to whom an unresponsive node is a meaningful result."""
+        self.keeps_request_id = keeps_request_id
+        """Whether the write keeps its request ID when `run` fails, so that it can `resume`. The owner must then end the
+        `ticket`."""
+        self.final_reason = final_reason
+        """An error with this reason is not retried."""
+        self.outcome_unknown = False
+        """Whether any attempt may have been executed."""
+        self.ticket: InFlightWrite | None = None
+        self.last_error: RocinanteError | None = None
+        self._tried: set[str] = set()
+        self._accepting: set[str] = set()
+        """The nodes that have accepted the credentials, but could not serve the call yet, as during an election."""
+        self._errors_by_node: dict[str, str] = {}
+        """The last error message from each node."""
+        self._replaced_error = ""
+        """The node of the last attempt with its previous error message, if that was a different one."""
+        self._unavailable_reason = ""
+        """The last `Reason` with which a node was unavailable."""
+        self._backoff: Backoff | None = None
 
     def run[T](self, send: Callable[[AttemptParams], T], *, after: tuple[str, AttemptFailed] | None = None) -> T:
         """Calls `send` until an attempt succeeds, an error is final or the deadline expires. Raises a RocinanteError

@@ -13,6 +13,7 @@ from rocinante.net.http2 import FatalConnectionError, Http2EventListener, Stream
 from rocinante.net.keepalive import KeepaliveAction, KeepaliveMonitor, KeepaliveOptions
 from rocinante.net.messages import GrpcCallError, MessageReader, split_messages
 from rocinante.net.metadata import Metadata
+lazy from rocinante.net.server_events import CallCanceled, CallStarted, ClientHalfClosed
 
 
 class GrpcStreamState:
@@ -301,33 +302,6 @@ class MessageReceived:
 
 
 @dataclass(slots=True)
-class CallStarted:
-    """Server event: a client started a call.
-
-    `path` is `/package.Service/Method`. `timeout_s` is the client's timeout, or None if it set none."""
-
-    stream: int
-    path: str
-    metadata: Metadata
-    timeout_s: float | None
-
-
-@dataclass(slots=True)
-class ClientHalfClosed:
-    """Server event: the client half-closed the stream separately from its last message."""
-
-    stream: int
-
-
-@dataclass(slots=True)
-class CallCanceled:
-    """Server event: the client canceled the call. Emitted only after `CallStarted` and before the server sends a
-    status."""
-
-    stream: int
-
-
-@dataclass(slots=True)
 class ResponseStarted:
     """Client event: the initial metadata arrived. Not emitted if the call ends without a message."""
 
@@ -359,6 +333,6 @@ class ConnectionDraining:
     text: str
 
 
-ConnectionEvent = (
+type ConnectionEvent = (
     MessageReceived | CallStarted | ClientHalfClosed | CallCanceled | ResponseStarted | CallEnded | ConnectionDraining
 )

@@ -14,13 +14,14 @@ from rocinante import error_fragments
 from rocinante.errors import Reason
 from rocinante.net import constants
 from rocinante.net.codes import GrpcStatus
-from rocinante.net.connection import CallCanceled, CallStarted, ConnectionDraining, ConnectionEvent, MessageReceived
+from rocinante.net.connection import ConnectionDraining, ConnectionEvent, MessageReceived
 from rocinante.net.keepalive import KeepaliveOptions, next_check_time
 from rocinante.net.listen import SocketAcceptor, attach_protocol, create_listening_socket
 from rocinante.net.metadata import reason_metadata
 from rocinante.net.protocol_detect import AcceptPolicy, ProtocolDetector
 from rocinante.net.server_call import IncomingCall
 from rocinante.net.server_connection import FastMethods, FastPathConnection, ServerConnection
+from rocinante.net.server_events import CallCanceled, CallStarted
 from rocinante.net.tls import describe_tls_error, names_from_certificate
 from rocinante.net.tls_manager import TlsManager
 from rocinante.net.tls_mux import RelayEndpoint, TlsDetectingAcceptor, start_relay

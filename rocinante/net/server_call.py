@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 from rocinante.identity import format_endpoint
 from rocinante.net import constants
 from rocinante.net.codes import GrpcStatus
-from rocinante.net.connection import CallStarted
 from rocinante.net.http2 import StreamClosed
 from rocinante.net.metadata import Metadata
+from rocinante.net.server_events import CallStarted
 from rocinante.net.transport import MessageCallback, ReceivedMessageQueue
 
 if TYPE_CHECKING:

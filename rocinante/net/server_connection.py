@@ -7,14 +7,7 @@ from typing import Any, Final
 from rocinante import limits
 from rocinante.net import constants
 from rocinante.net.codes import GrpcStatus, Http2ErrorCode
-from rocinante.net.connection import (
-    CallCanceled,
-    CallStarted,
-    ClientHalfClosed,
-    ConnectionDraining,
-    GrpcConnection,
-    GrpcStreamState,
-)
+from rocinante.net.connection import ConnectionDraining, GrpcConnection, GrpcStreamState
 from rocinante.net.http2 import StreamClosed
 from rocinante.net.keepalive import KeepaliveOptions
 from rocinante.net.messages import (
@@ -32,6 +25,7 @@ from rocinante.net.metadata import (
     parse_request_headers,
     reason_metadata,
 )
+from rocinante.net.server_events import CallCanceled, CallStarted, ClientHalfClosed
 
 _ACCEPT_ENCODING_HEADER: Final = (b"grpc-accept-encoding", ",".join(ENCODINGS).encode())
 RESPONSE_HEADERS: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"), _ACCEPT_ENCODING_HEADER)

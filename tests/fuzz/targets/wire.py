@@ -4,9 +4,10 @@ from typing import Final
 
 from rocinante.net.client_connection import ClientConnection
 from rocinante.net.codes import GrpcStatus
-from rocinante.net.connection import CallCanceled, CallEnded, CallStarted, ClientHalfClosed, MessageReceived
+from rocinante.net.connection import CallEnded, MessageReceived
 from rocinante.net.http2 import FatalConnectionError, StreamClosed
 from rocinante.net.server_connection import FastPathConnection, ServerConnection
+from rocinante.net.server_events import CallCanceled, CallStarted, ClientHalfClosed
 from tests.fuzz.targets import FuzzTarget
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

@@ -6,11 +6,11 @@ from contextlib import suppress
 import pytest
 
 from rocinante.net.client_connection import ClientConnection
-from rocinante.net.connection import CallStarted
 from rocinante.net.http2 import FatalConnectionError
 from rocinante.net.http2_frames import PREFACE
 from rocinante.net.http2_ngh2 import _decode_huffman
 from rocinante.net.server_connection import ServerConnection
+from rocinante.net.server_events import CallStarted
 
 INVALID_AUTHORITIES = (
     "http://127.0.0.1:35001",

@@ -13,19 +13,11 @@ from rocinante import limits
 from rocinante.net import constants
 from rocinante.net.client_connection import ClientConnection
 from rocinante.net.codes import GrpcStatus
-from rocinante.net.connection import (
-    CallCanceled,
-    CallEnded,
-    CallStarted,
-    ClientHalfClosed,
-    ConnectionDraining,
-    GrpcStreamState,
-    MessageReceived,
-    ResponseStarted,
-)
+from rocinante.net.connection import CallEnded, ConnectionDraining, GrpcStreamState, MessageReceived, ResponseStarted
 from rocinante.net.http2 import FatalConnectionError, StreamClosed
 from rocinante.net.messages import frame_message
 from rocinante.net.server_connection import ServerConnection
+from rocinante.net.server_events import CallCanceled, CallStarted, ClientHalfClosed
 from tests.unit.net.pair import ConnectionPair
 
 PATH = "/a.B/C"

@@ -2,9 +2,10 @@
 
 from rocinante.net.client_connection import ClientConnection
 from rocinante.net.codes import GrpcStatus
-from rocinante.net.connection import CallEnded, CallStarted, ClientHalfClosed, MessageReceived
+from rocinante.net.connection import CallEnded, MessageReceived
 from rocinante.net.constants import STREAM_WINDOW_BYTES
 from rocinante.net.server_connection import FastPathConnection
+from rocinante.net.server_events import CallStarted, ClientHalfClosed
 
 METHOD = "/shop.Limits/Ask"
 
