@@ -8,6 +8,8 @@ import os
 import sys
 from contextlib import suppress
 
+from rocinante.gc_tuning import short_process
+lazy from rocinante.cli.deferred_patterns import defer_yaml_patterns
 lazy from rocinante.cli.main import main as run_command
 
 _LONG_RUNNING_COMMANDS = frozenset({"agent", "bench", "dev", "node", "pod"})
@@ -26,6 +28,7 @@ def _run_short_command() -> None:
     """Runs a command with lazy imports, and spares its process from freeing every module and object at the end."""
     sys.set_lazy_imports_filter(_may_import_lazily)
     sys.set_lazy_imports("all")
+    defer_yaml_patterns()
     status: object = None
 
     @atexit.register  # the first handler to be registered is the last to run
@@ -47,7 +50,8 @@ def main() -> None:
     """Runs the command line and exits with its status."""
     # The arguments are not parsed yet. One that only resembles such a command merely makes the start slower.
     if _LONG_RUNNING_COMMANDS.isdisjoint(sys.argv[1:]):
-        _run_short_command()
+        with short_process():  # also covers the import of the command line
+            _run_short_command()
     else:
         run_command()
 

@@ -6,7 +6,7 @@ are cyclic garbage that only the collector could free."""
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
+lazy from typing import Final  # not before the thresholds are set
 
 _GC_THRESHOLDS: Final = (2_000, 0, 2_400)
 """Garbage collector thresholds. The youngest generation is collected after every 2,000 new objects, and every second

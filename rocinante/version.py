@@ -1,6 +1,6 @@
 """Version numbers of the release, the peer protocol and the data directory format."""
 
-from typing import Final
+lazy from typing import Final  # every process runs this module before it can tune its imports
 
 __version__: Final = "0.12.0.dev0"
 PROTOCOL_VERSION: Final = 2

@@ -8,7 +8,7 @@ closes."""
 import signal
 import sys
 
-__all__ = ["RELOADABLE_COMMANDS", "unblock_sighup"]
+__all__ = ["RELOADABLE_COMMANDS", "STARTS_WITH_SIGHUP_BLOCKED", "unblock_sighup"]
 
 RELOADABLE_COMMANDS = frozenset({"node", "pod"})
 """Subcommands that start with SIGHUP blocked and unblock it after installing their reload handler."""
@@ -19,5 +19,6 @@ def unblock_sighup() -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
 
 
-if RELOADABLE_COMMANDS & set(sys.argv[1:]):
+STARTS_WITH_SIGHUP_BLOCKED = not RELOADABLE_COMMANDS.isdisjoint(sys.argv[1:])
+if STARTS_WITH_SIGHUP_BLOCKED:
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})

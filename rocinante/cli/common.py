@@ -9,7 +9,6 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from functools import cache, partial
 from itertools import islice
 from pathlib import Path
@@ -55,21 +54,23 @@ COMPLETIONS_MAX: Final = 100
 """Maximum number of values offered by shell completion."""
 
 
-@dataclass(slots=True)
 class CliSettings:
     """The global options of one CLI invocation. A field is None if its option was not specified."""
 
-    cluster: str | None = None
-    config: Path | None = None
-    output: OutputFormat | None = None
-    timeout_s: float | None = None
-    token_file: Path | None = None
-    """File whose first token is used for authentication. If None, the token comes from the environment or the local
-    node."""
-    command_name: str = ""
-    """Name of the running subcommand."""
-    found_variables: tuple[str, ...] = ()
-    """The environment variables in which `resolve_endpoints` exported the credentials that it found on this host."""
+    def __init__(self, cluster: str | None = None, config: Path | None = None) -> None:
+        self.cluster = cluster
+        self.config = config
+        self.output: OutputFormat | None = None
+        self.timeout_s: float | None = None
+        self.token_file: Path | None = None
+        """File whose first token is used for authentication. If None, the token comes from the environment or the local
+        node."""
+        self.command_name = ""
+        """Name of the running subcommand."""
+        self.found_variables: tuple[str, ...] = ()
+        """The environment variables in which `resolve_endpoints` exported the credentials that it found here."""
+        self.endpoints: tuple[str, ...] = ()
+        """The last result of `resolve_endpoints`. Within `connect`, these are the endpoints of its client."""
 
     @property
     def is_json_or_yaml(self) -> bool:
@@ -105,6 +106,7 @@ class CliSettings:
         found = credentials.find_credentials(config, endpoints, is_local=self._uses_local_config)
         os.environ.update(found)
         self.found_variables += tuple(found)
+        self.endpoints = endpoints
         return endpoints
 
     @property
@@ -126,9 +128,8 @@ class CliSettings:
 
         If no node is listening, the first request fails immediately unless --timeout is set. If the cluster has no
         leader, the error reports that as the cause."""
-        endpoints = self.resolve_endpoints()
-        self._load_agents_token_if_needed(endpoints)
-        with self.create_client() as client:
+        self._load_agents_token_if_needed(self.resolve_endpoints())
+        with Client(self.endpoints, timeout_s=self.effective_timeout_s) as client:
             client._connection.router.on_seeds_unreachable = partial(
                 raise_if_unreachable, waits=self.timeout_s is not None
             )
@@ -136,7 +137,7 @@ class CliSettings:
                 yield client
             except errors.Unavailable as error:
                 raise explain_unavailable(
-                    client, endpoints, error, is_write=self.command_name in _WRITE_COMMANDS
+                    client, self.endpoints, error, is_write=self.command_name in _WRITE_COMMANDS
                 ) from None
 
     def reload_token_and_config(self) -> tuple[str, ...]:
@@ -175,6 +176,7 @@ class CliSettings:
                 client.cluster.status()
             except errors.Unauthenticated:
                 os.environ[TOKEN_ENV_VAR] = token
+                self.resolve_endpoints()  # a CA in the token selects TLS, which may require the node's certificate
 
 
 def get_settings(ctx: typer.Context) -> CliSettings:

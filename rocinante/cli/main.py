@@ -24,7 +24,7 @@ lazy import psutil
 lazy from typer.completion import install_callback, show_callback
 
 from rocinante import errors
-from rocinante.cli import RELOADABLE_COMMANDS, unblock_sighup
+from rocinante.cli import RELOADABLE_COMMANDS, STARTS_WITH_SIGHUP_BLOCKED, unblock_sighup
 from rocinante.cli.common import CliSettings, ClusterCliGroup, error_hint, exit_status_for, format_examples
 from rocinante.cli.help import GLOBAL_OPTIONS_TITLE, CliCommand, option
 from rocinante.cli.output import (
@@ -127,7 +127,7 @@ def load_subcommand(name: str, next_argument: str = "") -> Any:
     """Imports a subcommand's module and returns its Typer command. If `next_argument` selects a command of that group,
     the group has only this one, because building each takes time. Raises ImportError if the module or one of its
     dependencies is missing."""
-    if name not in RELOADABLE_COMMANDS:
+    if STARTS_WITH_SIGHUP_BLOCKED and name not in RELOADABLE_COMMANDS:
         unblock_sighup()
     module, _, attribute = (SUBCOMMANDS[name].location or f"{name}:app").partition(":")
     app = copy(getattr(importlib.import_module(f"rocinante.cli.{module}"), attribute))

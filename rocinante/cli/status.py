@@ -135,7 +135,7 @@ def _fetch_overview(
 
 
 def _fetch_cluster_status(client: Client, cli_settings: CliSettings) -> tuple[Status, dict[str, Status | None]]:
-    _, first_status = find_responding_node(client, cli_settings.resolve_endpoints())
+    _, first_status = find_responding_node(client, cli_settings.endpoints)
     return first_status, _query_all_members(client, first_status)
 
 
@@ -527,7 +527,7 @@ def show_log(
     JSON output: a list of `{index, term, kind, size_bytes, commands, committed}`."""
     cli_settings = get_settings(ctx)
     with cli_settings.connect() as client:
-        node, _ = find_responding_node(client, cli_settings.resolve_endpoints())
+        node, _ = find_responding_node(client, cli_settings.endpoints)
         entries = client.admin.log(last, committed=committed, endpoint=node)
     columns: Columns = {
         "INDEX": "index",

@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+from rocinante.net.secret import create_secret
+from tests.integration.node.helpers import install_secret
 from tests.support.cluster import Cluster
 from tests.support.ports import refused_endpoint
 
@@ -22,7 +24,16 @@ SLOW_LIBRARIES = {"asyncio", "cryptography", "httpx", "numpy", "pydantic", "rich
 UNUSED_PARTS = {
     "google.protobuf.text_format", "shutil", "ssl", "subprocess", "traceback", "typer.completion", "urllib.parse",
     "encodings.idna", "logging", "rocinante.client.types", "rocinante.formats.datacenter_links",
+    "ipaddress", "rocinante.net.server_events", "signal",
 }  # fmt: skip
+COUNTING_PROGRAM = f"""
+import re, sys
+
+compile_pattern = re._compiler.compile
+re._compiler.compile = lambda pattern, flags: print("compiled", ascii(pattern)) or compile_pattern(pattern, flags)
+sys.addaudithook(lambda event, args: event == "open" and str(args[0]).endswith(".yaml") and print("opened-yaml"))
+{PROGRAM}
+"""
 
 
 @pytest.fixture(scope="module")
@@ -38,6 +49,30 @@ def test_short_command_avoids_slow_imports(command, arguments):
     modules = set(subprocess.check_output([*command, *arguments.split()], text=True).split())
     assert "ngh2" in modules
     assert not modules & (SLOW_LIBRARIES | UNUSED_PARTS)
+
+
+@pytest.fixture(scope="module")
+def secure_command(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("secure"), 1) as cluster:
+        install_secret(cluster, create_secret())
+        cluster.start()
+        cluster.wait_leader()
+        yield [sys.executable, "-c", COUNTING_PROGRAM, "--config", str(cluster.config)]
+
+
+@pytest.mark.parametrize("arguments", ["kv put a b", "status"])
+def test_short_command_with_yaml_and_secret_does_no_needless_work(secure_command, arguments):
+    output = subprocess.check_output([*secure_command, *arguments.split()], text=True)
+    words = output.split()
+    assert words.count("opened-yaml") == 1
+    assert "compiled" in words
+    assert r"\ud7ff" not in output  # the slowest pattern of PyYAML
+    assert set(words) & (SLOW_LIBRARIES | UNUSED_PARTS | {"json"}) == {"ssl", "yaml"}
+
+
+def test_short_command_prints_yaml_with_deferred_patterns(command):
+    subprocess.run([*command, "kv", "put", "number", "12"], capture_output=True, check=True)
+    assert "value: '12'" in subprocess.check_output([*command, "kv", "get", "number", "-o", "yaml"], text=True)
 
 
 @pytest.mark.parametrize(("redirection", "status"), [("", 3), (">&-", 3)])
