@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from rocinante.backends.drains import describe_idle_connections
+from rocinante.backends.drains import has_doubts
 from rocinante.backends.index import StatusIndex
 from rocinante.backends.records import CUT_COUNT_MAX, BackendIntent, decode_intent, encode_intent
 from rocinante.flows import FlowRecord
@@ -54,8 +54,7 @@ class DeadlinePlanner:
             return None
         disabled = intent._replace(state=BackendState.DISABLED)
         if status := next((status for status in statuses if status.address == intent.address), None):
-            has_doubt = any(cause != describe_idle_connections(status) for cause in status.waiting_for)
-            sessions = None if has_doubt and not status.sessions else status.sessions  # some may be unstored
+            sessions = None if has_doubts(status) and not status.sessions else status.sessions  # some may be unstored
             disabled = disabled._replace(
                 cut_sessions=sessions and min(sessions, CUT_COUNT_MAX),
                 cut_connections=status.connections and min(status.connections, CUT_COUNT_MAX),

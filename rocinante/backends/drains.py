@@ -1,5 +1,6 @@
 """Decides whether a backend is safe to stop."""
 
+import math
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
@@ -44,7 +45,10 @@ def judge_drain(
     """Adds what remains to the status of a backend that is out of service. `expired_ms` is from `ExpiryTracker`.
 
     The sessions of a disabled backend move, so only its connections count. One that is agreed down is
-    waited for like any other, except for what its failure proves to be lost."""
+    waited for like any other, except for what its failure proves to be lost.
+
+    A gateway keeps the entry of a vanished client, or of a close that it has missed, for days. Like sessions,
+    connections therefore stop counting once they have been idle for the service's TTL."""
     is_held = backend.holds_sessions and backend.state is not BackendState.DISABLED
     loss = use.loss if backend.health is BackendHealth.DOWN and not is_held else Loss.NONE
     keeps_sessions = backend.state is not BackendState.DISABLED and loss is Loss.NONE
@@ -61,7 +65,9 @@ def judge_drain(
             waiting_for.append(f"recent first visitors may still return ({use.awaiting})")
         if use.reported_ms < expired_ms:
             waiting_for.append("not all balancers have reported since the last session expired")
-    is_unused = not (waiting_for or connections or (keeps_sessions and sessions.total))
+    is_idle = is_count_known and use.idle_s is not None and use.idle_s >= use.ttl_s
+    idle_connections = connections if is_idle else 0
+    is_unused = not (waiting_for or connections > idle_connections or (keeps_sessions and sessions.total))
     has_packets = use.idle_s is not None and 1000 * use.idle_s < constants.IDLE_NOTE_MS_MIN  # a full one ignores checks
     is_dead = loss is Loss.CONNECTIONS and not has_packets
     remaining = [*(BackendUsage(place, count) for place, count in sessions.by_place.items()), *use.connections]
@@ -73,21 +79,37 @@ def judge_drain(
         waiting_for=() if is_dead else tuple(waiting_for),
         safe_to_stop=is_confirmed and (is_unused or is_dead),
         idle_ms=1000 * use.idle_s if is_count_known and use.idle_s is not None else None,
+        idle_connections=idle_connections,
     )
-    note = describe_idle_connections(result)
+    note = _describe_idle_wait(result, use.ttl_s)
     return replace(result, waiting_for=(*result.waiting_for, note)) if note else result
 
 
-def describe_idle_connections(backend: BackendStatus) -> str:
+def _describe_idle_wait(backend: BackendStatus, ttl_s: float) -> str:
     """Returns the note for a drain that waits only for idle connections, whose clients may have vanished, or ""."""
-    if backend.safe_to_stop or not backend.connections or (backend.idle_ms or 0) < constants.IDLE_NOTE_MS_MIN:
+    if not _waits_for_idle_connections(backend):
         return ""
     subject = "connection has" if backend.connections == 1 else f"{backend.connections:,} connections have"
     note = f"the remaining {subject} had no packet for at least {format_duration(backend.idle_ms or 0)}"
     if backend.state is BackendState.DISABLED:
         return note
+    end = "it closes or expires"
+    if ttl_s < math.inf:
+        end = f"it has been idle for {format_duration(round(1000 * ttl_s))} (`ttl`)"
     cut = "the deadline" if backend.deadline_ms else "`rocinante backend disable` or a drain's --deadline"
-    return f"{note}: an idle connection counts until it closes or expires, or until {cut} cuts it"
+    return f"{note}: an idle connection counts until {end}, or until {cut} cuts it"
+
+
+def _waits_for_idle_connections(backend: BackendStatus) -> bool:
+    is_waiting = bool(backend.connections) and not (backend.safe_to_stop or backend.idle_connections)
+    return is_waiting and (backend.idle_ms or 0) >= constants.IDLE_NOTE_MS_MIN
+
+
+def has_doubts(backend: BackendStatus) -> bool:
+    """Returns whether a result of `judge_drain` waits for something that its counts do not show."""
+    if len(backend.waiting_for) == 1:  # that may be only the note about idle connections
+        return not _waits_for_idle_connections(backend)
+    return bool(backend.waiting_for)
 
 
 def add_deadline_result(backend: BackendStatus, service: ServiceStatus, now_ms: int) -> BackendStatus:

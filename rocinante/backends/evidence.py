@@ -60,6 +60,8 @@ class BackendUse(NamedTuple):
     """What most of its failing observers take as lost."""
     idle_s: int | None = None
     """The time for which none of the connections has had a packet at any balancer. None if that is unknown."""
+    ttl_s: float = math.inf
+    """The idle time after which the connections delay no drain."""
 
 
 class ServiceEvidence:
@@ -251,18 +253,23 @@ class ServiceEvidence:
         is_complete = is_complete and not unknown
         loss = self._find_loss(address)
         use = BackendUse(list(connections.values()), unknown, is_complete, awaiting, reported_ms, forwarded, loss)
-        return use._replace(idle_s=self._find_idle_s(address))
+        return self._add_idle_time(use, address)
 
-    def _find_idle_s(self, address: str) -> int | None:
+    def _add_idle_time(self, use: BackendUse, address: str) -> BackendUse:
         """A copy is idle while another gateway carries its connection, so that one counts even if it is excluded."""
-        carriers = (item for item in self._excluded_balancers if _identify_connection_source(item) == _REPLICATED_TABLE)
-        times_s = []
+        carriers = [item for item in self._excluded_balancers if _identify_connection_source(item) == _REPLICATED_TABLE]
+        times_s, ttls_s = [], []
         for balancer in (*self._balancers, *(item for item in carriers if not item.is_inactive)):
             if (entry := balancer.report.entries.get(address)) and entry.connections != 0:
                 if entry.idle_s is None:
-                    return None
+                    return use
                 times_s.append(entry.idle_s)
-        return min(times_s, default=None)
+                ttls_s.append(balancer.report.ttl_ms / 1000 or math.inf)
+        if not times_s:
+            return use
+        # The records of a gateway that has failed lack its last packets.
+        times_s += (max(0, self._node.now_ms - item.updated_ms) // 1000 for item in carriers if item.is_inactive)
+        return use._replace(idle_s=min(times_s), ttl_s=max(ttls_s))
 
     def _find_loss(self, address: str) -> Loss:
         """After a minute, any failure has cost the sessions, provided that they have a backend to move to."""

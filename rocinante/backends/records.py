@@ -126,6 +126,8 @@ class BalancerReport(NamedTuple):
     used_return_addresses: tuple[str, ...] = ()
     """The return addresses of other gateways that its flows have. They stay known after their owner has retired."""
     readiness: Readiness = NOT_REPORTED
+    ttl_ms: int = 0
+    """The idle time after which its connections delay no drain, or 0 if they always do."""
 
     @property
     def silent_after_ms(self) -> int:

@@ -7,7 +7,14 @@ from typing import Annotated, Any, Final, NamedTuple
 import typer
 
 from rocinante.cli.backend_summary import describe_deadline
-from rocinante.cli.backend_wait import DrainResult, Obstacle, Wait, describe_outcome, format_time
+from rocinante.cli.backend_wait import (
+    DrainResult,
+    Obstacle,
+    Wait,
+    describe_idle_connections,
+    describe_outcome,
+    format_time,
+)
 from rocinante.cli.common import ClusterCliGroup, get_settings, print_result, subcommand
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import OutputTable, print_error
@@ -32,7 +39,15 @@ _COLUMNS: Final = (
 )  # fmt: skip
 _CSV_COLUMNS: Final = (*_COLUMNS[:5], "DATACENTERS", "REASON", "CONNECTIONS", "OWNER", "DEADLINE")
 """The order is stable, because a program may read the columns by position."""
-_RESULT_FIELDS: Final = ("state", "deadline_ms", "health", "safe_to_stop", "cut_sessions", "cut_connections")
+_RESULT_FIELDS: Final = (
+    "state",
+    "deadline_ms",
+    "health",
+    "safe_to_stop",
+    "cut_sessions",
+    "cut_connections",
+    "idle_connections",
+)
 """What the JSON output of `drain --wait` takes from the last status of each backend."""
 
 
@@ -109,6 +124,7 @@ def _list_notes(services: Sequence[ServiceStatus]) -> Iterator[str]:
             if backend.has_passed_deadline:
                 notes.append(f"its deadline cut {describe_usage(backend.cut_sessions, backend.cut_connections)}")
             notes += ["safe to stop"] if backend.safe_to_stop else backend.waiting_for
+            notes += [describe_idle_connections(backend)] if backend.idle_connections else []
             yield from (f"{backend.address} of {service.name}: {note}" for note in notes)
         yield from (f"{service.name}: {cause}" for cause in service.unconfirmed)
         yield from (f"{service.name}: warning: {warning}" for warning in service.warnings)

@@ -18,6 +18,7 @@ from rocinante.formats.backends import (
     describe_failures,
     describe_usage,
 )
+from rocinante.formats.duration import format_duration
 lazy from rocinante.client import Client
 
 POLL_INTERVAL_S: Final = 1.0
@@ -218,7 +219,8 @@ def _describe_drain(item: Observation) -> Obstacle:
     backend = item.backend
     totals, causes = [], []
     sessions = backend.sessions if backend.state is BackendState.DRAINING else 0
-    for total, noun in (sessions, "session"), (backend.connections, "connection"):
+    connections = 0 if backend.idle_connections else backend.connections
+    for total, noun in (sessions, "session"), (connections, "connection"):
         if total:
             totals.append(f"{total:,} {noun} remains" if total == 1 else f"{total:,} {noun}s remain")
         for usage in backend.remaining:
@@ -261,4 +263,12 @@ def describe_outcome(item: Observation) -> str:
         return f": its deadline cut {describe_usage(backend.cut_sessions, backend.cut_connections)}"
     if item.is_given_up:
         return ", and safe to stop: it is down, so its sessions and connections were not waited for"
+    if backend.idle_connections:
+        return f", and safe to stop: {describe_idle_connections(backend)}"
     return ", and safe to stop"
+
+
+def describe_idle_connections(backend: BackendStatus) -> str:
+    count = backend.idle_connections
+    subject = "1 connection remains" if count == 1 else f"{count:,} connections remain"
+    return f"{subject} without a packet for at least {format_duration(backend.idle_ms or 0)}, which delays no drain"

@@ -14,7 +14,8 @@ starts with a letter. The settings are:
 `cookie` or `header`: where a request has its key. A cookie requires `issued` or `learned`. Without any of these four
 settings, the agent issues a cookie, such as route_web for the service web.
 
-`ttl`: the lifetime of a session after its last request (default 1h).
+`ttl`: the lifetime of a session after its last request (default 1h). On a gateway, it is the idle time after which a
+connection delays no drain.
 
 `issued`: whether the agent issues the cookie.
 

@@ -68,9 +68,9 @@ class BackendStatus:
     sessions: Annotated[int | None, "Its sessions, flows and stick entries; null if unknown"] = None
     session_history: Annotated[tuple[int, ...], "One count per minute for up to an hour, oldest first"] = ()
     waiting_for: Annotated[tuple[str, ...], "What is left of a drain, apart from the counts and `unconfirmed`"] = ()
-    safe_to_stop: Annotated[bool, "Whether all balancers have seen its drain, and no session or connection remains"] = (
-        False
-    )
+    safe_to_stop: Annotated[
+        bool, "Whether all balancers have seen its drain, and no session or active connection remains"
+    ] = False
     is_flapping: Annotated[bool, "Whether most observers saw it fail repeatedly, so that it gets no new sessions"] = (
         False
     )
@@ -100,6 +100,9 @@ class BackendStatus:
         int | None,
         "Time for which none of its connections has had a packet; null if unknown or in service, or without any",
     ] = None
+    idle_connections: Annotated[
+        int, "Its `connections` if all have been idle for the service's `ttl`, so that they delay no drain; otherwise 0"
+    ] = 0
 
     @property
     def has_passed_deadline(self) -> bool:

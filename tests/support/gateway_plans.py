@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from rocinante.agents.balancer.readiness import Replication, TakeoverFacts
 from rocinante.agents.balancer.serving import PASSED, Finding, HostFacts, Serving, decide_serving
+from rocinante.agents.conntrack.idle_time import IdleTime
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.omissions import OmissionFinder
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
@@ -30,8 +31,8 @@ class FakeGateway:
     def carries_entry(self, _entry):
         return self.is_active
 
-    def estimate_idle_s(self, entry):
-        return entry.source_port
+    def measure_idle_time(self, entry):
+        return IdleTime(entry.source_port, is_witnessed=True)
 
     def count_remote_responses(self, _entry):
         return self.remote_responses

@@ -84,7 +84,8 @@ function describeDeadline({ state, deadline_ms: deadline, cut_sessions: sessions
 
 /** Says what remains before the backend can be stopped. */
 function describeProgress(backend, time) {
-  if (backend.safe_to_stop) return [];
+  const idle = backend.idle_connections > 0 && `not waiting for ${countOf(backend.idle_connections, "idle connection")}`;
+  if (backend.safe_to_stop) return [idle];
   const { remaining = [], unconfirmed, earliest_end_ms: end } = backend;
   const usages = remaining.map(({ place, sessions, connections, owners }) =>
     `${place}: ${
@@ -94,6 +95,7 @@ function describeProgress(backend, time) {
   const cause = unconfirmed.length && `unconfirmed: ${unconfirmed[0]}${unconfirmed.length > 1 ? ", and more" : ""}`;
   return [
     cause,
+    idle,
     ...usages,
     backend.state !== "disabled" && end && `its last session expires at ${time(end)}, unless it is used or released before`,
     ...backend.waiting_for,

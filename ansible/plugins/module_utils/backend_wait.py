@@ -128,6 +128,9 @@ class Wait:
                 yield f"exclude: {name} matches no host or datacenter of the service"
         for service, backend in self.observations:
             yield from (f"{service['name']}: {warning}" for warning in service.get("warnings", ()))
+            if backend["safe_to_stop"] and backend.get("idle_connections"):
+                count = backend["idle_connections"]
+                yield f"{backend['address']} of {service['name']}: did not wait for {count} idle connection(s)"
             if backend.get("deadline_warning"):
                 yield f"{backend['address']} of {service['name']}: {backend['deadline_warning']}"
 

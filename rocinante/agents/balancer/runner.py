@@ -102,7 +102,10 @@ class BalancerRunner:
         )
         self._runtime = ServiceRuntime(make_client(), runtime_options, report)
         self._synchronizer = DataPlaneSynchronizer(
-            plane, self._runtime.database, take_scanned_counts=options.take_scanned_counts
+            plane,
+            self._runtime.database,
+            take_scanned_counts=options.take_scanned_counts,
+            get_idle_times=options.get_idle_times,
         )
         self._services: dict[str, Service] = {}
         self._rules: dict[str, ServiceRules] = {}
@@ -316,9 +319,7 @@ class BalancerRunner:
     def _update_flow_counts(self) -> None:
         counts = self._synchronizer.counts
         carried = self._host.select_carried(counts)
-        idle_times = self._options.get_idle_times()
         for name, rules in self._rules.items():
-            rules.idle_times = idle_times.get(name, {})
             rules.flow_counts = {
                 backend: (count, min(count, carried.get(name, {}).get(backend, 0)))
                 for backend, count in counts.get(name, {}).items()

@@ -34,7 +34,8 @@ class BalancedService(NamedTuple):
 
 class DataPlaneSynchronizer:
     """Runs on the balancer's event loop, and calls the data plane on the thread `data-plane`. `clock` returns monotonic
-    seconds. `take_scanned_counts` returns the result of a scan that began after the plane's last operation, if any."""
+    seconds. `take_scanned_counts` returns the result of a scan that began after the plane's last operation, if any.
+    `get_idle_times` is that of `BalancerOptions`."""
 
     def __init__(
         self,
@@ -42,8 +43,10 @@ class DataPlaneSynchronizer:
         database: StateDatabase,
         clock: Callable[[], float] = time.monotonic,
         take_scanned_counts: Callable[[Plan], ConnectionCounts | None] = lambda _plan: None,
+        get_idle_times: Callable[[], Mapping[str, Mapping[Backend, float]]] = dict,
     ) -> None:
         self._take_scanned_counts = take_scanned_counts
+        self._get_idle_times = get_idle_times
         self._plane = plane
         self._database = database
         self._clock = clock
@@ -260,7 +263,10 @@ class DataPlaneSynchronizer:
     ) -> None:
         self._problems.pop("count", None)
         self.counts = counts
+        # An idle time from an earlier count would hide the connections that have begun since.
+        idle_times = self._get_idle_times()
         for name, service in services.items():
+            service.rules.idle_times = idle_times.get(name, {})
             found = {backend: count for backend, count in counts.get(name, {}).items() if count}
             self._needs_cut |= not plan[name].evacuated.isdisjoint(found)
             service.rules.planner.record_count(found, [item for other, item in self._ended if other == name])

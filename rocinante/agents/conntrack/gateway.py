@@ -23,6 +23,7 @@ from rocinante.agents.conntrack.ctnetlink import (
 from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.helper_monitor import HelperMonitor
+from rocinante.agents.conntrack.idle_time import IdleTime, measure_idle_time
 from rocinante.agents.conntrack.installer import FlowInstaller
 from rocinante.agents.conntrack.local_balancer import LocalBalancer
 from rocinante.agents.conntrack.local_flows import LocalFlows
@@ -335,9 +336,10 @@ class Gateway:
         flow = self._local_flows.get(entry_to_record(entry, 0, 0)[0])
         return flow is not None and self._traffic.find_carrier(flow).is_this_gateway
 
-    def estimate_idle_s(self, entry: ConntrackEntry) -> float:
-        """Returns the time for which an entry that has just been read has had no packet, or less."""
-        return (self._table.now_ms - self._traffic.estimate_packet_ms(entry)) / 1000
+    def measure_idle_time(self, entry: ConntrackEntry) -> IdleTime | None:
+        """Returns the idle time of an entry that has just been read, or None if its flow is not replicated."""
+        flow = self._local_flows.get(entry_to_record(entry, 0, 0)[0])
+        return None if flow is None else measure_idle_time(flow, entry, self._table.now_ms)
 
     def count_remote_responses(self, entry: ConntrackEntry) -> int:
         """Returns a number that grows with the responses that the other gateways' records show."""

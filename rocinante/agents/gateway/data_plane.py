@@ -23,6 +23,7 @@ from rocinante.agents.conntrack.record_conversion import HALF_OPEN_STATES
 from rocinante.agents.gateway.constants import CARRIED_SAMPLE_SIZE, RETURN_PORTS_USED_MAX
 from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable, make_filter
 from rocinante.agents.gateway.entry_tally import EntryTally, PortUse
+from rocinante.agents.gateway.idle_tracker import IdleTracker
 from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS, ReturnPaths
 from rocinante.agents.gateway.ruleset import build_ruleset
@@ -89,6 +90,7 @@ class NftablesDataPlane(LocalBalancer):
         """The connections in the last count whose packets pass through this gateway."""
         self.idle_times: Mapping[str, Mapping[Backend, float]] = {}
         """The seconds for which those of a backend without new flows have had no packet."""
+        self._idle_tracker = IdleTracker()
         self._unshared = Counter[tuple[str, Omission]]()
         self._uninstalled = Counter[str]()
 
@@ -194,7 +196,7 @@ class NftablesDataPlane(LocalBalancer):
 
     def _create_tally(self, plan: Plan, served: _Served) -> EntryTally:
         kept_hosts = {backend.address for service in plan.values() for backend in service.kept}
-        return EntryTally(served, kept_hosts, self._gateway.estimate_idle_s, counts_ports=bool(self.return_paths.own))
+        return EntryTally(served, kept_hosts, self._gateway.measure_idle_time, counts_ports=bool(self.return_paths.own))
 
     def _list_served(self, plan: Plan) -> _Served:
         """A standby counts nothing, because its entries are copies that outlast their connections."""
@@ -203,14 +205,19 @@ class NftablesDataPlane(LocalBalancer):
     def _evaluate(self, tally: EntryTally, plan: Plan, served: _Served) -> ConnectionCounts:
         if plan == self.plan:
             self._count_carried(tally, plan, served)
-            idle_times: dict[str, dict[Backend, float]] = {}
-            for name, backend, idle_s in _identify_backends(tally.idle_s, plan, served):
-                times = idle_times.setdefault(name, {})
-                times[backend] = min(idle_s, times.get(backend, idle_s))
-            self.idle_times = idle_times
+            self._record_idle_times(tally, plan, served)
             if tally.closed is not None:
                 self._record_return_ports(tally.count_ports(), is_complete=bool(served))
         return _group_by_backend(tally.totals, plan, served)
+
+    def _record_idle_times(self, tally: EntryTally, plan: Plan, served: _Served) -> None:
+        standby_addresses = {key.address for key in _list_frontends(plan) if key not in served}
+        by_route = self._idle_tracker.update(tally, standby_addresses, time.monotonic())
+        idle_times: dict[str, dict[Backend, float]] = {}
+        for name, backend, idle_s in _identify_backends(by_route, plan, served):
+            times = idle_times.setdefault(name, {})
+            times[backend] = min(idle_s, times.get(backend, idle_s))
+        self.idle_times = idle_times
 
     def _count_carried(self, tally: EntryTally, plan: Plan, served: _Served) -> None:
         """A routed gateway carries the responses to its own return address, and the flows whose clients it sees."""

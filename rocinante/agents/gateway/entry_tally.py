@@ -8,7 +8,8 @@ from operator import attrgetter
 from typing import Final
 
 from rocinante.agents.conntrack.dump_decoder import ClosedEntries
-from rocinante.agents.conntrack.entry import TCP, ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.entry import OFFLOAD, TCP, ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.idle_time import IdleTime
 from rocinante.agents.conntrack.local_balancer import Route, get_route
 from rocinante.agents.gateway.constants import CARRIED_SAMPLE_SIZE
 from rocinante.agents.gateway.entry_filter import EntryFilter
@@ -27,15 +28,19 @@ class EntryTally:
         self,
         frontends: Iterable[EntryFilter],
         kept_hosts: Set[bytes],
-        estimate_idle_s: Callable[[ConntrackEntry], float],
+        measure_idle_time: Callable[[ConntrackEntry], IdleTime | None],
         *,
         counts_ports: bool,
     ) -> None:
         self._frontends = {frontend[:3] for frontend in frontends}
         self._kept_hosts = kept_hosts
-        self._estimate_idle_s = estimate_idle_s
+        self._measure_idle_time = measure_idle_time
         self.idle_s: dict[Route, float] = {}
         """The shortest idle time of the open connections, only for the backends on `kept_hosts`."""
+        self.unwitnessed: set[Route] = set()
+        """The routes among those that have a connection without `IdleTime.is_witnessed`."""
+        self.unshared_packets = Counter[Route]()
+        """The packets of their connections that are not replicated, and so have no idle time."""
         self.totals = Counter[Route]()
         """The open connections."""
         self.sample: list[ConntrackEntry] = []
@@ -53,13 +58,28 @@ class EntryTally:
         opened = [entry for entry in served if entry.tcp_state not in CLOSED_STATES]
         self.totals.update(map(get_route, opened))
         for entry in opened if self._kept_hosts else ():
-            if entry.reply_source in self._kept_hosts and self.idle_s.get(route := get_route(entry)) != 0:
-                self.idle_s[route] = min(self._estimate_idle_s(entry), self.idle_s.get(route, inf))
+            if entry.reply_source in self._kept_hosts:
+                self._add_idle_time(entry)
         self.sample += opened[-self._open_count % self._spacing :: self._spacing]
         self._open_count += len(opened)
         while len(self.sample) >= CARRIED_SAMPLE_SIZE:
             del self.sample[1::2]
             self._spacing *= 2
+
+    def _add_idle_time(self, entry: ConntrackEntry) -> None:
+        route = get_route(entry)
+        shortest_s = self.idle_s.setdefault(route, inf)
+        if shortest_s == 0:  # one busy connection decides, which saves the lookups of the others
+            return
+        idle_time = self._measure_idle_time(entry)
+        if idle_time is not None:
+            self.idle_s[route] = min(shortest_s, idle_time.seconds)
+            if not idle_time.is_witnessed:
+                self.unwitnessed.add(route)
+        elif entry.has_counters and not entry.status & OFFLOAD:
+            self.unshared_packets[route] += entry.packets_original + entry.packets_reply
+        else:  # nothing would show its packets
+            self.idle_s[route] = 0
 
     def extrapolate(self, entries: Iterable[ConntrackEntry]) -> Counter[Route]:
         """Estimates the open connections for which a part of the sample stands."""

@@ -211,6 +211,7 @@ class SharedStatus:
             problem=self._connections.problem,
             readiness=(self._rules or self).readiness,
             idle_times={str(key): value for key, value in self._rules.idle_times.items()} if self._rules else None,
+            ttl_s=config.ttl_s if self._rules else 0.0,
         )
 
     def is_turn_to_check(self, round_number: int) -> bool:

@@ -104,6 +104,7 @@ class StatusPublisher:
         due_s: float = math.inf,
         readiness: Readiness = NOT_REPORTED,
         idle_times: Mapping[str, float] | None = None,
+        ttl_s: float = 0.0,
     ) -> None:
         """Replaces the report. Never blocks. A balancer with `check_timeout_s` is an observer. If `disruptions`
         (from the `ServiceView`) has changed, the records are written again, because the cluster may have lost them.
@@ -123,6 +124,7 @@ class StatusPublisher:
             return_addresses=return_addresses,
             used_return_addresses=used_return_addresses,
             forget_after_ms=round(1000 * forget_after_s),
+            ttl_ms=math.ceil(1000 * ttl_s),
             service_count=service_count,
             problem=problem[:_PROBLEM_CHARACTERS_MAX],
             readiness=readiness._replace(sessions=None),

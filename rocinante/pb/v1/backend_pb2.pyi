@@ -181,7 +181,7 @@ class ServiceStatus(_message.Message):
     def __init__(self, name: _Optional[str] = ..., balancers: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ..., backends: _Optional[_Iterable[_Union[BackendStatus, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., excluded: _Optional[_Iterable[str]] = ..., return_addresses: _Optional[_Iterable[str]] = ..., absent: _Optional[_Iterable[str]] = ..., shared_return_addresses: _Optional[_Iterable[str]] = ..., retired_return_addresses: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class BackendStatus(_message.Message):
-    __slots__ = ("address", "state", "reason", "changed_by", "changed_ms", "draining_in_file", "datacenters", "health", "observers", "failing", "failures", "sessions", "session_history", "waiting_for", "safe_to_stop", "is_flapping", "holds_sessions", "connections", "remaining", "earliest_end_ms", "gets_new_sessions", "drains_itself", "owner", "deadline_ms", "cut_sessions", "cut_connections", "deadline_ends_wait", "deadline_warning", "idle_ms")
+    __slots__ = ("address", "state", "reason", "changed_by", "changed_ms", "draining_in_file", "datacenters", "health", "observers", "failing", "failures", "sessions", "session_history", "waiting_for", "safe_to_stop", "is_flapping", "holds_sessions", "connections", "remaining", "earliest_end_ms", "gets_new_sessions", "drains_itself", "owner", "deadline_ms", "cut_sessions", "cut_connections", "deadline_ends_wait", "deadline_warning", "idle_ms", "idle_connections")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
@@ -211,6 +211,7 @@ class BackendStatus(_message.Message):
     DEADLINE_ENDS_WAIT_FIELD_NUMBER: _ClassVar[int]
     DEADLINE_WARNING_FIELD_NUMBER: _ClassVar[int]
     IDLE_MS_FIELD_NUMBER: _ClassVar[int]
+    IDLE_CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
     address: str
     state: str
     reason: str
@@ -240,7 +241,8 @@ class BackendStatus(_message.Message):
     deadline_ends_wait: bool
     deadline_warning: str
     idle_ms: int
-    def __init__(self, address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., draining_in_file: _Optional[bool] = ..., datacenters: _Optional[_Iterable[str]] = ..., health: _Optional[str] = ..., observers: _Optional[int] = ..., failing: _Optional[int] = ..., failures: _Optional[_Iterable[_Union[BackendFailure, _Mapping]]] = ..., sessions: _Optional[int] = ..., session_history: _Optional[_Iterable[int]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., safe_to_stop: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., holds_sessions: _Optional[bool] = ..., connections: _Optional[int] = ..., remaining: _Optional[_Iterable[_Union[BackendUsage, _Mapping]]] = ..., earliest_end_ms: _Optional[int] = ..., gets_new_sessions: _Optional[bool] = ..., drains_itself: _Optional[bool] = ..., owner: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., cut_sessions: _Optional[int] = ..., cut_connections: _Optional[int] = ..., deadline_ends_wait: _Optional[bool] = ..., deadline_warning: _Optional[str] = ..., idle_ms: _Optional[int] = ...) -> None: ...
+    idle_connections: int
+    def __init__(self, address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., draining_in_file: _Optional[bool] = ..., datacenters: _Optional[_Iterable[str]] = ..., health: _Optional[str] = ..., observers: _Optional[int] = ..., failing: _Optional[int] = ..., failures: _Optional[_Iterable[_Union[BackendFailure, _Mapping]]] = ..., sessions: _Optional[int] = ..., session_history: _Optional[_Iterable[int]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., safe_to_stop: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., holds_sessions: _Optional[bool] = ..., connections: _Optional[int] = ..., remaining: _Optional[_Iterable[_Union[BackendUsage, _Mapping]]] = ..., earliest_end_ms: _Optional[int] = ..., gets_new_sessions: _Optional[bool] = ..., drains_itself: _Optional[bool] = ..., owner: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., cut_sessions: _Optional[int] = ..., cut_connections: _Optional[int] = ..., deadline_ends_wait: _Optional[bool] = ..., deadline_warning: _Optional[str] = ..., idle_ms: _Optional[int] = ..., idle_connections: _Optional[int] = ...) -> None: ...
 
 class BackendUsage(_message.Message):
     __slots__ = ("place", "sessions", "connections", "owners")
@@ -405,7 +407,7 @@ class MoveRecord(_message.Message):
     def __init__(self, role: _Optional[str] = ..., move: _Optional[_Union[TrafficMove, _Mapping]] = ..., sampling: _Optional[int] = ...) -> None: ...
 
 class BalancerReport(_message.Message):
-    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions", "counts_connections", "problem", "started_ms", "stopped_ms", "cookie_scopes", "return_addresses", "next_report_ms", "forget_after_ms", "host_marks", "listeners", "service_count", "used_return_addresses", "readiness")
+    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions", "counts_connections", "problem", "started_ms", "stopped_ms", "cookie_scopes", "return_addresses", "next_report_ms", "forget_after_ms", "host_marks", "listeners", "service_count", "used_return_addresses", "readiness", "ttl_ms")
     class Entry(_message.Message):
         __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers", "holds_sessions", "is_flapping", "is_occasional", "is_late", "connections", "drains_itself", "loss", "idle_sessions", "owners", "flows", "carried_flows", "idle_s")
         ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -523,6 +525,7 @@ class BalancerReport(_message.Message):
     SERVICE_COUNT_FIELD_NUMBER: _ClassVar[int]
     USED_RETURN_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     READINESS_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
     instance: int
     check_timeout_ms: int
     entries: _containers.RepeatedCompositeFieldContainer[BalancerReport.Entry]
@@ -547,7 +550,8 @@ class BalancerReport(_message.Message):
     service_count: int
     used_return_addresses: _containers.RepeatedScalarFieldContainer[str]
     readiness: BalancerReport.Readiness
-    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ..., counts_connections: _Optional[bool] = ..., problem: _Optional[str] = ..., started_ms: _Optional[int] = ..., stopped_ms: _Optional[int] = ..., cookie_scopes: _Optional[_Iterable[int]] = ..., return_addresses: _Optional[_Iterable[str]] = ..., next_report_ms: _Optional[int] = ..., forget_after_ms: _Optional[int] = ..., host_marks: _Optional[_Iterable[int]] = ..., listeners: _Optional[int] = ..., service_count: _Optional[int] = ..., used_return_addresses: _Optional[_Iterable[str]] = ..., readiness: _Optional[_Union[BalancerReport.Readiness, _Mapping]] = ...) -> None: ...
+    ttl_ms: int
+    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ..., counts_connections: _Optional[bool] = ..., problem: _Optional[str] = ..., started_ms: _Optional[int] = ..., stopped_ms: _Optional[int] = ..., cookie_scopes: _Optional[_Iterable[int]] = ..., return_addresses: _Optional[_Iterable[str]] = ..., next_report_ms: _Optional[int] = ..., forget_after_ms: _Optional[int] = ..., host_marks: _Optional[_Iterable[int]] = ..., listeners: _Optional[int] = ..., service_count: _Optional[int] = ..., used_return_addresses: _Optional[_Iterable[str]] = ..., readiness: _Optional[_Union[BalancerReport.Readiness, _Mapping]] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
 
 class ServiceVerdict(_message.Message):
     __slots__ = ("parts", "backends", "groups", "response_wait_ms", "sole_observer", "self_drained", "cookie_scopes", "flapping", "idle_sessions", "is_partitioned")

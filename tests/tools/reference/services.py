@@ -8,10 +8,9 @@ from rocinante.cli.services_file import SERVICES_HELP
 from tests.tools.reference.markdown import escape, table
 
 _BALANCERS: Final = {
-    "all": ("protocol", "listen", "backends", "check", "moveAfter", "removal", "forgetAfter", "failover"),
+    "all": ("protocol", "listen", "backends", "ttl", "check", "moveAfter", "removal", "forgetAfter", "failover"),
     "proxies": ("cookie", "issued", "learned", "cookieAttributes", "tls", "proxyProtocol", "remoteProxy", "mirror"),
     "proxies, gateways": ("extraPorts", "networks"),
-    "proxies, directors": ("ttl",),
     "gateways": ("balance",),
 }
 _SETTING: Final = re.compile(r"(`(\w+)`(?: or `\w+`)?): (.+)")

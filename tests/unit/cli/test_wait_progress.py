@@ -1,8 +1,9 @@
-"""Tests how often a wait repeats its causes."""
+"""Tests how often a wait repeats its causes, and what it says about idle connections."""
 
 from unittest import mock
 
-from rocinante.cli import backend_wait
+from rocinante.cli import backend, backend_wait
+from tests.unit.server.monitoring.test_idle_connections import Gateways
 
 
 def test_idle_time_is_not_printed_at_each_change(monkeypatch, capsys):
@@ -12,3 +13,13 @@ def test_idle_time_is_not_printed_at_each_change(monkeypatch, capsys):
         cause = f"the remaining {count} connections have had no packet for at least {age}"
         wait.pause(backend_wait.Obstacle("a backend", [cause]))
     assert capsys.readouterr().err.count("no packet") == 1
+
+
+def test_outcome_and_list_mention_the_idle_connections():
+    fleet = Gateways()
+    fleet.count(1, 3, 750, ttl_ms=600_000)
+    service = fleet.describe()
+    mention = "3 connections remain without a packet for at least 12 min, which delays no drain"
+    outcome = backend_wait.describe_outcome(backend_wait.Observation(service, service.backends[0]))
+    assert outcome == f", and safe to stop: {mention}"
+    assert any(note.endswith(mention) for note in backend._list_notes([service]))

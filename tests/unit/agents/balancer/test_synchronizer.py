@@ -41,6 +41,7 @@ class Gateway(Surroundings):
         self.database = database
         self.plane = FakePlane()
         self.scanned_counts = None
+        self.idle_times = {}
         self.now_s = time.monotonic()
         monkeypatch.setattr(service_constants, "LISTING_INTERVAL_S", 3600)
         monkeypatch.setattr(shared_status, "time", SimpleNamespace(monotonic=lambda: self.now_s, time=time.time))
@@ -52,7 +53,9 @@ class Gateway(Surroundings):
         rules = ServiceRules(ServiceConfig("web", (), **settings), kind, list)
         async with self.run(A, B, rules=rules, **settings) as monitor:
             self.monitor = monitor
-            sync = DataPlaneSynchronizer(self.plane, self.database, lambda: self.now_s, lambda _: self.scanned_counts)
+            sync = DataPlaneSynchronizer(
+                self.plane, self.database, lambda: self.now_s, lambda _: self.scanned_counts, lambda: self.idle_times
+            )
             with closing(sync) as self.sync:
                 self.sync.set_services({"web": BalancedService(monitor, rules)})
                 await self.step()
@@ -461,3 +464,14 @@ async def test_counts_of_a_scan_replace_the_routine_count(gateway):
             await gateway.step(0.75 * constants.ROUTINE_COUNT_PAUSE_S)
         assert gateway.sync.counts == {"web": {A: 7}}
         assert not own_counts
+
+
+@on_event_loop
+async def test_each_count_is_reported_with_its_own_idle_times(gateway):
+    async with gateway.start(ttl_s=600):
+        for idle_s in 900, 0:
+            gateway.idle_times = {"web": {A: idle_s}}
+            gateway.sync.recount()
+            await gateway.step()
+            reported = gateway.publisher.publish.call_args.kwargs
+            assert (reported["idle_times"], reported["ttl_s"]) == ({str(A): idle_s}, 600)
