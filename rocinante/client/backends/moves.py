@@ -26,7 +26,7 @@ def move_traffic(
     move = message_to_dataclass(TrafficMove, connection.write(_MOVE, request, None))
     heard_s = time.monotonic()
     while move.phase is not MovePhase.FINISHED:
-        time.sleep(_POLL_INTERVAL_S)
+        connection.caller.sleep(_POLL_INTERVAL_S)
         try:
             latest = next((item for item in read_status().moves if item.id == move.id), move)
         except Unavailable, OutcomeUnknown:
