@@ -5,7 +5,7 @@
 - the state of every balancer and link of the service is known;
 - the cluster has the connections or sessions of the lost balancers, and no successor leaves them out;
 - no remaining balancer may get traffic that it could not serve, also because its settings differ;
-- the traffic did not stop when the place was last evacuated;
+- no connection broke when the place was last moved;
 - the *successors* have a usable backend, and reach those of the lost balancers. They are the ready balancers of the
   same datacenter, or else those of the others.
 
@@ -21,7 +21,7 @@ from rocinante.backends.evacuation.records import MoveRecord, RecordRole
 from rocinante.backends.failover_members import Member, format_age
 from rocinante.backends.votes import Vote
 from rocinante.formats.backends import BackendStatus
-from rocinante.formats.evacuation import TrafficMove
+from rocinante.formats.evacuation import MoveAction, MoveOutcome, TrafficMove
 from rocinante.formats.failover import BalancerState, FailoverOutcome, FailoverScenario, ServiceFailover
 
 _NAMES_MAX: Final = 5
@@ -315,9 +315,14 @@ class _Fleet:
         age = format_age(move, self._facts.now_ms)
         if move.has_succeeded:
             return f"verified {age}"
-        cause = move.message.partition(": ")[2].partition(". ")[0]
+        cause = move.message.partition("\n")[0].partition(": ")[2].partition(". ")[0]
+        if not move.has_interrupted:
+            return f"{'moved' if move.outcome is MoveOutcome.MOVED else 'not verified'} {age} ({cause})"
+        action = "return" if move.action is MoveAction.RETURN else "evacuation"
+        cost = f", and has broken {move.broken_connections:,} connections" * bool(move.broken_connections)
         return (
-            f"its evacuation was undone {age} ({cause}): repair that, and run `rocinante failover drill {move.place}`"
+            f"its {action} was undone {age}{cost} ({cause}): repair that, and run "
+            f"`rocinante failover drill {move.place}`"
         )
 
     def _describe_success(

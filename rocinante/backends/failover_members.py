@@ -20,6 +20,7 @@ _KERNEL_KINDS: Final = {records.CONNTRACK_AGENT: "gateway", records.IPVS_AGENT: 
 _KINDS: Final = _KERNEL_KINDS | {records.AFFINITY_AGENT: "proxy", records.HAPROXY_AGENT: "HAProxy"}
 _FILTERS: Final = "of its --exclude, --exclude-port, --address, --port, --protocol or --zone"
 _UNSHARED_RISK: Final = ", so newer connections would not survive a move from or to this host"
+_UNSTORED_EVACUATION: Final = "a move is running, or the cluster has lost the record of its evacuation"
 _LACKS_SERVICE: Final[Mapping[str, Any]] = {
     "state": BalancerState.DEGRADED,
     "reason": "it attracts the service's address, but its file lacks the service",
@@ -176,7 +177,7 @@ def _build_member(
     )
     if bool(stored) if balancer.is_inactive else readiness.is_evacuated:
         state = BalancerState.EVACUATED
-        reason = _describe_evacuation(stored[0], now_ms) if stored else "its evacuation is being verified"
+        reason = _describe_evacuation(stored[0], now_ms) if stored else _UNSTORED_EVACUATION
     connections = sessions = None
     if state in (BalancerState.EVACUATED, BalancerState.WITHDRAWN, BalancerState.FAILED):
         connections = 0

@@ -20,6 +20,7 @@ from rocinante.backends.records import (
     BalancerReport,
     decode_intent,
     decode_report,
+    join_sightings,
     merge_report_parts,
 )
 from rocinante.backends.votes import RESPONSE_WAIT_MS, BackendEntry, Ballot, Vote
@@ -321,6 +322,7 @@ class ServiceIndex:
             report = newest.report._replace(entries=self.balancers[instance].report.entries)
         else:
             _, report = merge_report_parts((part.updated_ms, part.report) for part in parts)[instance]
+        report = join_sightings(report, (part.report for part in parts))
         return Balancer.at(report, newest.origin, newest.updated_ms, self._now_ms)
 
     def _reindex(self, old: Balancer | None, new: Balancer | None) -> None:

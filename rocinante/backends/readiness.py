@@ -1,15 +1,15 @@
 """What a balancer reports about its ability to take over from the others, and to be replaced by them."""
 
-import math
 from typing import Any, Final, NamedTuple
 
-from rocinante.backends.evacuation.traffic import Traffic, TrafficWindow
+from rocinante.backends.evacuation.window import TrafficWindow
 from rocinante.formats.failover import BalancerState
 from rocinante.pb.v1 import backend_pb2 as pb
 
 _REASON_BYTES_MAX: Final = 200
 _LAGGING_LINKS_MAX: Final = 3
 """These limits leave room for an entry in each part of a report."""
+_ROUTED_INDEX: Final = 6
 
 
 class LeftOut(NamedTuple):
@@ -72,9 +72,7 @@ def encode_readiness(readiness: Readiness) -> pb.BalancerReport.Readiness | None
     )
     left_out = readiness.left_out._asdict() if any(readiness.left_out) else None
     fields: dict[str, Any] = bounded._asdict() | {"left_out": left_out}
-    if (window := fields.pop("window")).number:
-        traffic = list(map(math.ceil, window.traffic))
-        fields |= {"window_number": window.number, "sampling": window.sampling, "traffic": traffic}
+    fields["window"] = readiness.window._asdict() if readiness.window.time_ms else None
     return pb.BalancerReport.Readiness(**fields)
 
 
@@ -97,7 +95,17 @@ def decode_readiness(message: pb.BalancerReport.Readiness) -> Readiness:
         is_evacuated=message.is_evacuated,
         move_id=message.move_id,
         move_phase=message.move_phase,
-        window=TrafficWindow(
-            message.window_number, message.sampling or 1, Traffic(*message.traffic[: len(Traffic._fields)])
-        ),
+        window=_decode_window(message),
     )
+
+
+def _decode_window(message: pb.BalancerReport.Readiness) -> TrafficWindow:
+    if message.window_number and len(message.traffic) > _ROUTED_INDEX:  # a rolling upgrade evacuates agents of 0.11
+        requests, responses, *_ = message.traffic
+        return TrafficWindow(
+            message.window_number, message.sampling, requests, responses, message.traffic[_ROUTED_INDEX]
+        )
+    if not message.HasField("window"):
+        return TrafficWindow()
+    window = TrafficWindow._make(getattr(message.window, name) for name in TrafficWindow._fields)
+    return window if message.window.HasField("sightings") else window._replace(sightings=None)

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from rocinante.backends.evacuation.window import SIGHTING_BYTES
 from rocinante.backends.readiness import NOT_REPORTED, Readiness, decode_readiness, encode_readiness
 from rocinante.backends.votes import (
     REPORT_SILENT_MS,
@@ -246,7 +247,7 @@ def extract_votes(report: BalancerReport) -> BalancerReport:
 def encode_report(service: str, kind: StatusKind, report: BalancerReport, parts_min: int) -> list[FlowRecord]:
     """Returns the records of a report. Empty parts up to `parts_min` overwrite those of a longer predecessor."""
     parts = list(_split_report(report))
-    parts += [*_split_report(report._replace(entries={}))] * (parts_min - len(parts))
+    parts += [*_split_report(_replace_sightings(report._replace(entries={}), b""))] * (parts_min - len(parts))
     return [
         FlowRecord(status_flow(service, kind, f"{report.instance:x}/{number}"), application_data=data)
         for number, data in enumerate(parts)
@@ -254,7 +255,8 @@ def encode_report(service: str, kind: StatusKind, report: BalancerReport, parts_
 
 
 def _split_report(report: BalancerReport) -> Iterator[bytes]:
-    fields: dict[str, Any] = report._asdict() | {"entries": None, "readiness": encode_readiness(report.readiness)}
+    readiness = encode_readiness(_replace_sightings(report, b"").readiness)
+    fields: dict[str, Any] = report._asdict() | {"entries": None, "readiness": readiness}
     message = pb.BalancerReport(**fields)
     header_bytes = size = message.ByteSize()
     for address, entry in report.entries.items():
@@ -267,6 +269,25 @@ def _split_report(report: BalancerReport) -> Iterator[bytes]:
         message.entries.append(item)
         size += item_bytes
     yield message.SerializeToString()
+    del message.entries[:]
+    sightings = report.readiness.window.sightings or b""
+    step = (FLOW_APPLICATION_DATA_BYTES_MAX - header_bytes - _ENTRY_OVERHEAD_BYTES) // SIGHTING_BYTES * SIGHTING_BYTES
+    for start in range(0, len(sightings), step or SIGHTING_BYTES):
+        message.readiness.window.sightings = sightings[start : start + step]
+        yield message.SerializeToString()
+
+
+def _replace_sightings(report: BalancerReport, sightings: bytes) -> BalancerReport:
+    if (window := report.readiness.window).sightings is None:
+        return report
+    return report._replace(readiness=report.readiness._replace(window=window._replace(sightings=sightings)))
+
+
+def join_sightings(report: BalancerReport, parts: Iterable[BalancerReport]) -> BalancerReport:
+    """Completes a report with the sightings in all of its parts. Those of another window are left over."""
+    windows = (part.readiness.window for part in parts)
+    time_ms = report.readiness.window.time_ms
+    return _replace_sightings(report, b"".join(item.sightings or b"" for item in windows if item.time_ms == time_ms))
 
 
 @lru_cache(maxsize=_DECODED_PARTS_MAX)  # most records are unchanged repetitions

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from rocinante.backends import constants
+from rocinante.backends.evacuation.state_copies import plan_state_copies
 from rocinante.backends.index import ServiceIndex, StatusIndex
 from rocinante.backends.return_addresses import plan_return_address_records
 from rocinante.backends.upkeep import ObsoleteReportFinder, plan_datacenter_records
@@ -73,7 +74,7 @@ class VerdictPlanner:
         self._counts = {
             name: count for name, count in self._counts.items() if count.service is index.services.get(name)
         }
-        puts: list[FlowRecord] = []
+        puts = plan_state_copies(index)
         trusted_s = self._resumed_s + constants.FORGET_DELAY_S
         deletions = self._obsolete_reports.find(index, now_ms, trusts_silence=now_s >= trusted_s)
         due_s = max(trusted_s, now_s + (self._obsolete_reports.forget_due_ms - now_ms) / 1000)

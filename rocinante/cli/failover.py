@@ -37,7 +37,6 @@ _CSV_COLUMNS: Final = (
 )  # fmt: skip
 _NAMES_MAX: Final = 2
 _Place = Annotated[str, argument("PLACE", "A host or a datacenter, as `failover status` names it.")]
-_Force = Annotated[bool, option("--force", "Begin although the status is not safe.")]
 
 
 @app.callback()
@@ -106,20 +105,32 @@ def evacuate(
 
 
 @subcommand(app, "return", "rocinante failover return dc1")
-def return_traffic(ctx: typer.Context, place: _Place, owner: OwnerOption = None, force: _Force = False) -> None:
+def return_traffic(
+    ctx: typer.Context,
+    place: _Place,
+    owner: OwnerOption = None,
+    force: Annotated[
+        bool, option("--force", "Return at once, without checking the balancers or watching the connections.")
+    ] = False,
+) -> None:
     """End an evacuation, and verify that the connections continue.
 
-    The hosts stay evacuated if the connections stop. The exit status is 4 if the move is refused or undone.
+    The hosts stay evacuated if the connections stop. The exit status is then 4, as it is after a refusal.
 
     JSON output: an item of `moves` in `GET /v1/failover/status`."""
     _move(ctx, MoveAction.RETURN, place, owner=owner, force=force)
 
 
 @subcommand(app, "drill", "rocinante failover drill dc1")
-def drill(ctx: typer.Context, place: _Place, force: _Force = False) -> None:
+def drill(
+    ctx: typer.Context,
+    place: _Place,
+    force: Annotated[bool, option("--force", "Begin although the status is not safe.")] = False,
+) -> None:
     """Evacuate a host or datacenter and return to it, so that `failover status` knows whether its failover works.
 
-    The exit status is 4 if a move is refused or undone, or if there is no traffic to verify it.
+    The drill ends where it began, unless the way back breaks connections. The exit status is 4 if a move is refused or
+    undone, or if the evacuation is not verified.
 
     JSON output: an item of `moves` in `GET /v1/failover/status`."""
     _move(ctx, MoveAction.DRILL, place, force=force)

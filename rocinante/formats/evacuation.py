@@ -34,7 +34,7 @@ class MoveOutcome(StrEnum):
     UNCHANGED = "unchanged"
     """The place already had the requested state."""
     NOT_VERIFIED = "not_verified"
-    """There was no traffic by which to judge the move, or its result is unknown."""
+    """The connections were too few, were silent or could not be seen, or the result is unknown."""
     UNDONE = "undone"
     REFUSED = "refused"
 
@@ -53,12 +53,13 @@ class TrafficMove:
     phase: MovePhase = MovePhase.PREPARING
     outcome: MoveOutcome = MoveOutcome.RUNNING
     has_succeeded: Annotated[bool, "Whether it has finished, and the place has the requested state"] = False
-    has_interrupted: Annotated[bool, "Whether the traffic stopped on the new path"] = False
+    has_interrupted: Annotated[bool, "Whether connections were reset or stalled on the new path"] = False
     message: Annotated[str, "The progress or the result, for display"] = ""
     owner: str = ""
     requested_by: Annotated[str, "The caller; empty without authentication"] = ""
     started_ms: Annotated[int, "The cluster time (Unix ms)"] = 0
     updated_ms: Annotated[int, "The cluster time of its last change (Unix ms)"] = 0
+    broken_connections: Annotated[int, "The connections that it has reset, or that did not resume after its fault"] = 0
 
 
 class MoveRequest(NamedTuple):

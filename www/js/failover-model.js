@@ -139,7 +139,7 @@ export const isRunning = (move) => move.phase !== "finished";
 
 /** Returns the newest verification, or a failed one. It names its `services` if the place has others too. */
 function selectVerification(verifications, serviceCount) {
-  const [move] = verifications.sort((a, b) => a.has_succeeded - b.has_succeeded || b.updated_ms - a.updated_ms);
+  const [move] = verifications.sort((a, b) => b.has_interrupted - a.has_interrupted || a.has_succeeded - b.has_succeeded || b.updated_ms - a.updated_ms);
   const services = verifications.filter(({ id }) => id === move.id).map(({ service }) => service);
   return move && { ...move, services: services.length < serviceCount ? services : [] };
 }

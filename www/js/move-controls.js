@@ -28,8 +28,9 @@ export function createMoveControls(name) {
     [verification.hidden, unverified.hidden] = [!move, Boolean(move)];
     if (!move) return;
     const scope = move.services.length ? ` for ${formatNames(move.services)}` : "";
-    setText(summary, `${move.has_succeeded ? "Verified" : "Verification failed"} ${formatAge(moves.nowMs - move.updated_ms)} ago${scope}`);
-    setClass(summary, move.has_succeeded ? "muted" : "failed");
+    const result = move.has_succeeded ? "Verified" : move.has_interrupted ? "Verification failed" : "Not verified";
+    setText(summary, `${result} ${formatAge(moves.nowMs - move.updated_ms)} ago${scope}`);
+    setClass(summary, move.has_interrupted ? "failed" : "muted");
     setText(details, `${formatEventTime(move.updated_ms, moves.nowMs)}: ${move.message}`);
   };
   return { root, update };

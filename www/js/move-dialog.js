@@ -16,7 +16,7 @@ export const MOVE_ACTIONS = {
     label: "Return",
     noun: "Return to",
     describe: (hosts) => `The traffic of all services can pass ${hosts} again. The move is undone if the connections stop.`,
-    force: "Force it even if the balancers are not ready",
+    force: "Return at once, without checking the balancers or watching the connections",
   },
   drill: {
     label: "Drill",

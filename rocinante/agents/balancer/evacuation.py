@@ -8,13 +8,14 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.balancer.traffic_meter import TrafficMeter
+from rocinante.agents.errors import AgentError
 from rocinante.agents.state_file import JsonStateFile
 from rocinante.backends.evacuation.follower import MoveFollower
-from rocinante.backends.evacuation.traffic import WINDOW_S, Traffic, TrafficWindow
+from rocinante.backends.evacuation.window import WINDOW_S, TrafficWindow
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.readiness import Readiness
 from rocinante.backends.view import ServiceView
@@ -30,14 +31,12 @@ class EvacuationParticipant:
     def __init__(self, meter: TrafficMeter | None, state_directory: Path | None) -> None:
         self._meter = meter
         self._file = JsonStateFile(state_directory / _FILE_NAME) if state_directory else None
-        saved = self._file.read().get("places") if self._file else None
-        self._follower = MoveFollower(
-            socket.gethostname()[:HOST_CHARACTERS_MAX], map(str, saved) if isinstance(saved, list) else ()
-        )
+        places = _decode_places(self._file.read()) if self._file else {}
+        self._follower = MoveFollower(socket.gethostname()[:HOST_CHARACTERS_MAX], places)
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="traffic-meter")
         self._has_move = asyncio.Event()
         self._windows: Mapping[str, TrafficWindow] = {}
-        self._number = 0
+        self._hold_changed = asyncio.Event()
 
     @property
     def is_evacuated(self) -> bool:
@@ -50,9 +49,12 @@ class EvacuationParticipant:
     def update(self, views: Mapping[str, ServiceView]) -> None:
         follower = self._follower
         places, was_evacuated = follower.places, follower.is_evacuated
+        held = follower.held
         follower.update(views, time.monotonic())
         if follower.places != places and self._file:
-            self._file.write({"places": sorted(follower.places)})
+            self._file.write({"places": sorted(follower.places), "times_ms": follower.places})
+        if follower.held != held:
+            self._hold_changed.set()
         if follower.is_evacuated != was_evacuated:
             log.warning("this host is %s", "evacuated" if follower.is_evacuated else "no longer evacuated")
         (self._has_move.set if self.is_moving else self._has_move.clear)()
@@ -67,12 +69,12 @@ class EvacuationParticipant:
     async def measure(self, get_plan: Callable[[], Plan | None], on_window: Callable[[], None]) -> None:
         """Runs until it is cancelled. A failure leaves the reports without a new window, which ends the move."""
         while (meter := self._meter) is not None:
-            with suppress(DataPlaneError):
+            with suppress(AgentError, DataPlaneError):
                 await self._call(meter.stop)  # also that of a process that has ended during a move
             await self._has_move.wait()
             try:
                 await self._measure_windows(meter, get_plan() or {}, on_window)
-            except DataPlaneError as error:
+            except (AgentError, DataPlaneError) as error:
                 log.warning("cannot measure the traffic: %s", error)
                 await asyncio.sleep(WINDOW_S)
             self._windows = {}
@@ -80,22 +82,35 @@ class EvacuationParticipant:
     async def _measure_windows(self, meter: TrafficMeter, plan: Plan, on_window: Callable[[], None]) -> None:
         samplings = self._follower.samplings
         await self._call(lambda: meter.start(plan, samplings))
-        await asyncio.sleep(WINDOW_S)
-        await self._call(meter.read)  # the variance needs a previous window
+        self._hold_changed.set()
         while True:
-            await asyncio.sleep(WINDOW_S)
+            await self._follow_hold(meter, time.monotonic() + WINDOW_S)
             if not self.is_moving or self._follower.samplings != samplings:
                 return
-            traffic = await self._call(meter.read)
-            self._number += 1
-            self._windows = {
-                name: TrafficWindow(self._number, sampling, traffic.get(name, Traffic()))
-                for name, sampling in samplings.items()
-            }
+            self._windows = await self._call(meter.read)
             on_window()
+
+    async def _follow_hold(self, meter: TrafficMeter, until_s: float) -> None:
+        """Applies each change at once, because new connections wait for it."""
+        while True:
+            try:
+                async with asyncio.timeout(until_s - time.monotonic()):
+                    await self._hold_changed.wait()
+            except TimeoutError:
+                return
+            self._hold_changed.clear()
+            await self._call(lambda: meter.hold(self._follower.held))
 
     def close(self) -> None:
         self._executor.shutdown(wait=False)
 
     async def _call[T](self, operation: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._executor, operation)
+
+
+def _decode_places(saved: Mapping[str, Any]) -> dict[str, int]:
+    """A place without a valid time is ended by any return."""
+    places, times_ms = saved.get("places"), saved.get("times_ms")
+    times_ms = times_ms if isinstance(times_ms, dict) else {}
+    names = map(str, places) if isinstance(places, list) else ()
+    return {name: time_ms if isinstance(time_ms := times_ms.get(name), int) else 0 for name in names}

@@ -11,6 +11,7 @@
 | upkeep, upkeep_thread | maintaining those; its thread |
 | stalls, unanswered_flows | when a TCP connection is reset without a command; when a UDP flow leaves a dead backend |
 | forwarding_check | whether the host drops its clients' packets |
+| traffic_meter, meter_rules | the measurements during an evacuation; the rules for them |
 | host | the gateway's facts for `agents/balancer/serving.py` |
 | announcements, announcer | the file with the resulting routes; the process that gives them to a routing daemon |
 | routes, routing_daemons | the host's routes; whether its BGP and VRRP daemons run |

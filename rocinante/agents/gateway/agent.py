@@ -71,6 +71,7 @@ class BalancingGatewayAgent(ConntrackAgent):
         self._messages: list[str] = []
         self._problem = ""
         self._check_at_s = 0.0
+        self._meter = NftablesTrafficMeter(table, lambda: self._plane.return_paths)
         settings = BalancerOptions(
             services=options.services,
             kind=CONNTRACK_AGENT,
@@ -82,7 +83,7 @@ class BalancingGatewayAgent(ConntrackAgent):
             list_used_return_addresses=self._upkeep.list_used_addresses,
             take_scanned_counts=self._plane.take_scanned_counts,
             get_idle_times=lambda: self._plane.idle_times,
-            meter=NftablesTrafficMeter(table, lambda: self._plane.return_paths),
+            meter=self._meter,
         )
         self.balancer = BalancerRunner(self._plane, self._host, settings, make_client, log_line)
 
@@ -117,6 +118,7 @@ class BalancingGatewayAgent(ConntrackAgent):
             await super().stop(should_abort)
         finally:
             self._queries.close()
+            self._meter.close()
             self._plane.close()
 
     def _check_prerequisites(self, listen: set[bytes]) -> None:

@@ -1,14 +1,18 @@
 """Moves the traffic of gateways and directors on request (docs/internals/evacuation.md). Performs no I/O.
 
-A *place* is a host or a datacenter. A *move* is its evacuation, its return, or a drill that does both.
+A *place* is a host or a datacenter. A *move* is its evacuation, its return, or a drill that does both. Each of those
+directions is a *leg*.
 
-    records      what the cluster stores: the running moves, the evacuated places, and the last verifications
-    traffic      what a balancer measures in one second, and the comparison of those measurements
-    run          the steps of one move, which the node that accepted the request performs
-    fleet        the balancers that take part in a move, as that node sees them
-    measurements collects their measurements for that node
-    messages     the results as text
-    follower     decides on a balancer whether it is evacuated now
+| Modules | Purpose |
+| --- | --- |
+| records, state_copies | what the cluster stores about moves and places; the copy of a state for each service |
+| follower | decides on a balancer whether it is evacuated now |
+| window | what a balancer reports about its traffic |
+| run, request_check | the steps of one move, on the node that accepted the request; whether it can begin |
+| fleet, measurements, connections | the balancers that take part; their reports; the history of each connection |
+| findings, connection_verdict, rate_verdict | what the traffic of one service shows, at gateways and at directors |
+| verdict, aftermath | how a leg ends; what a failed one has cost |
+| messages | the results as text |
 """
 
 __all__: list[str] = []

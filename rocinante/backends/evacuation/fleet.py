@@ -1,29 +1,13 @@
 """The gateways and directors that take part in a move, as its node sees them at one moment."""
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Iterator, Sequence
 
-from rocinante.backends.evacuation.records import MoveRecord, describe_progress, names_host
-from rocinante.backends.evacuation.traffic import Traffic, add_traffic
+from rocinante.backends.evacuation.records import MoveRecord, RecordRole, describe_progress, names_host
 from rocinante.backends.failover import ServiceFacts
 from rocinante.backends.failover_members import Member
 from rocinante.backends.failover_status import check_failover
 from rocinante.formats.evacuation import MoveAction, MovePhase, TrafficMove
 from rocinante.formats.failover import BalancerState, FailoverOutcome
-
-
-class ServiceTraffic(NamedTuple):
-    total: Traffic
-    place: Traffic
-    """The part that passes the balancers of the place."""
-
-
-class Round(NamedTuple):
-    """One new measurement of every balancer."""
-
-    services: Mapping[str, ServiceTraffic]
-    hosts: Mapping[str, Traffic]
-    """By the description of the balancer, for all services."""
 
 
 class Fleet:
@@ -52,8 +36,35 @@ class Fleet:
         return next((name for name in names if name.lower() == self._place.lower()), self._place)
 
     @property
-    def counts_packets(self) -> bool:
-        return any(item.status.kind == "director" for item in self.inside)
+    def is_whole_datacenter(self) -> bool:
+        """Whether the traffic can only move to other datacenters."""
+        datacenters = {item.status.datacenter for item in self.inside}
+        return all(self.contains(item) for _, item in self.reporting if item.status.datacenter in datacenters)
+
+    @property
+    def is_evacuated(self) -> bool:
+        """A balancer also stays evacuated if its cluster has lost that state, as after a restore."""
+        return self.evacuation is not None or bool(self.list_unreturned())
+
+    def list_unreturned(self) -> list[str]:
+        """Returns the balancers of the place that say that they are evacuated, although no other place covers them."""
+        return [
+            str(item)
+            for item in self.inside
+            if item.is_reporting and item.readiness.is_evacuated
+            if all(move.place.lower() == self._place.lower() for move in item.evacuations)
+        ]
+
+    def list_interrupted(self) -> list[str]:
+        """Returns the services whose connections the last judged move of the place has interrupted."""
+        moves = ((facts.name, facts.verifications.get(self._place.lower())) for facts in self.services)
+        return [name for name, move in moves if move and move.has_interrupted]
+
+    @property
+    def state_updated_ms(self) -> int:
+        """The time of the newest stored state of the place, or 0."""
+        states = (item for facts in self._all for item in facts.move_records if item.role is RecordRole.STATE)
+        return max((item.move.updated_ms for item in states if item.name == self._place.lower()), default=0)
 
     @property
     def evacuation(self) -> TrafficMove | None:
@@ -119,17 +130,3 @@ class Fleet:
         """Whether no balancer of the place attracts traffic."""
         idle = (BalancerState.STANDBY, BalancerState.WITHDRAWN, BalancerState.FAILED, BalancerState.EVACUATED)
         return all(item.status.state in idle for item in self.inside)
-
-    def sum_windows(self) -> Round:
-        windows = [(name, item, item.readiness.window.traffic) for name, item in self.reporting]
-        services = {
-            facts.name: ServiceTraffic(
-                add_traffic(traffic for name, _, traffic in windows if name == facts.name),
-                add_traffic(traffic for name, item, traffic in windows if name == facts.name and self.contains(item)),
-            )
-            for facts in self.services
-        }
-        hosts: dict[str, Traffic] = {}
-        for _, item, traffic in windows:
-            hosts[str(item)] = add_traffic((hosts.get(str(item), Traffic()), traffic))
-        return Round(services, hosts)

@@ -13,48 +13,58 @@ from rocinante.formats.evacuation import MovePhase, TrafficMove
 
 
 class MoveFollower:
-    """`places` are those that contain this host and were evacuated when the previous process ended."""
+    """`places` is that attribute of the previous process."""
 
-    def __init__(self, host: str, places: Iterable[str]) -> None:
+    def __init__(self, host: str, places: Mapping[str, int]) -> None:
         self._host = host
-        self.places = frozenset(places)
-        """The evacuated places that contain this host, by the stored states."""
+        self.places = places
+        """The evacuated places that contain this host, each with the time of that state (Unix ms)."""
         self.move: TrafficMove | None = None
         self.samplings: Mapping[str, int] = {}
         """The services of that move."""
-        self.is_evacuated = bool(self.places)
+        self.held: frozenset[str] = frozenset()
+        """Those of them whose new connections must wait here (`MoveRecord.held_phase`)."""
+        self.is_evacuated = bool(places)
         self._renewed_s = -math.inf
         self._ended: set[str] = set()
 
     def update(self, views: Mapping[str, ServiceView], now_s: float) -> None:
-        """`views` has an item for each service of the file, even if it is not loaded yet."""
-        newest: dict[tuple[RecordRole, str], MoveRecord] = {}
-        own = set()
-        for view in views.values():
-            for record in view.move_records:
-                key = record.role, record.name
-                if key not in newest or newest[key].move.updated_ms < record.move.updated_ms:
-                    newest[key] = record
-                if names_host(record.move.place, self._host, view.datacenter):
-                    own.add(record.move.place.lower())
-        states = {name: record for (role, name), record in newest.items() if role is RecordRole.STATE and name in own}
-        is_complete = all(view.is_loaded for view in views.values()) and bool(views)
-        unconfirmed = set() if is_complete else self.places - states.keys()
-        self.places = frozenset({*unconfirmed, *(name for name, record in states.items() if record.is_evacuation)})
-        self._follow({name: item.move for (role, name), item in newest.items() if role is RecordRole.PROGRESS}, now_s)
+        records = [(name, record) for name, view in views.items() for record in view.move_records]
+        records.sort(key=lambda pair: pair[1].move.updated_ms)
+        datacenters = {view.datacenter for view in views.values()}
+        own = {
+            record.move.place.lower()
+            for _, record in records
+            if any(names_host(record.move.place, self._host, name) for name in datacenters)
+        }
+        self._apply_states(record for _, record in records if record.role is RecordRole.STATE and record.name in own)
+        self._follow({record.name: record.move for _, record in records if record.is_progress}, now_s)
         places = set(self.places)
+        self.held = frozenset()
         if (move := self.move) is not None:
-            self.samplings = {
-                name: record.sampling
-                for name, view in views.items()
-                for record in view.move_records
-                if record.is_progress and record.move.id == move.id
-            }
-            if move.phase is MovePhase.WITHDRAWING:
-                places |= own & {move.place.lower()}
+            progress = {name: record for name, record in records if record.is_progress and record.name == move.id}
+            self.samplings = {name: record.sampling for name, record in progress.items()}
+            is_inside = move.place.lower() in own
+            arriving = MovePhase.RETURNING if is_inside else MovePhase.WITHDRAWING
+            self.held = frozenset(name for name, record in progress.items() if record.held_phase == arriving)
+            if is_inside and move.phase is MovePhase.WITHDRAWING:
+                places.add(move.place.lower())
             elif move.phase is MovePhase.RETURNING:
                 places.discard(move.place.lower())
         self.is_evacuated = bool(places)
+
+    def _apply_states(self, states: Iterable[MoveRecord]) -> None:
+        """Takes the states from the oldest to the newest. An evacuation ends only with a later return. Its record can
+        also be missing because the services have not loaded, or have been renamed."""
+        places = dict(self.places)
+        for record in states:
+            if record.move.updated_ms < places.get(record.name, 0):
+                continue
+            if record.is_evacuation:
+                places[record.name] = record.move.updated_ms
+            else:
+                places.pop(record.name, None)
+        self.places = places
 
     def _follow(self, moves: Mapping[str, TrafficMove], now_s: float) -> None:
         if (previous := self.move) is not None:

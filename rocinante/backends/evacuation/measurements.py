@@ -1,123 +1,128 @@
-"""Collects the balancers' measurements during one move, and compares them with its baseline."""
+"""Collects the balancers' measurements during one move. All times are by the node's monotonic clock."""
 
-from collections.abc import Mapping, Sequence
-from typing import Final
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
 
-from rocinante.backends.evacuation.fleet import Fleet, Round
-from rocinante.backends.evacuation.messages import join_names
-from rocinante.backends.evacuation.traffic import Comparison, Traffic, add_traffic, average_traffic, compare_traffic
+from rocinante.backends.evacuation.connections import NEVER, ConnectionLog
+from rocinante.backends.evacuation.fleet import Fleet
+from rocinante.backends.evacuation.window import SIGHTINGS_MAX, TrafficWindow
 from rocinante.backends.failover import ServiceFacts
 from rocinante.formats.evacuation import MovePhase, TrafficMove
 
-ROUNDS: Final = 3
-"""Number of consecutive rounds that verify or refute a move."""
-_SAMPLE_SIZE: Final = 512
-"""Number of a service's active connections that the balancers measure at least, if it has so many."""
+_SAMPLE_SIZE_MIN: Final = 64
+_SAMPLE_SIZE_MAX: Final = SIGHTINGS_MAX // 4
+_SAMPLE_SIZE_TOTAL: Final = 2_048
+"""The number of connections in a gateway's report for which the sampling aims: for one service, and for all."""
+
+
+class TimedWindow(NamedTuple):
+    time_s: float
+    window: TrafficWindow
+
+
+@dataclass(slots=True)
+class Participant:
+    """A balancer of one service that reported when the move began."""
+
+    host: str
+    is_inside: bool
+    is_director: bool
+    windows: list[TimedWindow] = field(default_factory=list)
+    """Without their sightings."""
+    received_s: float = NEVER
+    clock_offset_s: float = math.inf
+    """The node's time minus the host's, as the fastest report has shown it."""
+
+    @property
+    def measured_s(self) -> float:
+        return self.windows[-1].time_s if self.windows else NEVER
+
+    @property
+    def traffic_s(self) -> float:
+        """The end of its last window with traffic."""
+        return next((item.time_s for item in reversed(self.windows) if item.window.has_traffic), NEVER)
+
+
+@dataclass(slots=True)
+class ServiceMeasurement:
+    sampling: int
+    participants: dict[str, Participant]
+    connections: ConnectionLog = field(default_factory=ConnectionLog)
+    follows_connections: bool = True
+    """Whether every participant reports sightings. Otherwise only the counts of their windows can be compared."""
+    is_offloaded: bool = False
+    held_until_s: float = NEVER
+    """A gateway may have dropped the SYNs before this time on purpose."""
+
+    def add(self, participant: Participant, window: TrafficWindow, now_s: float) -> None:
+        participant.received_s = time_s = now_s
+        self.is_offloaded |= window.is_offloaded
+        if window.sightings is None:
+            self.follows_connections = False
+        else:
+            participant.clock_offset_s = min(participant.clock_offset_s, now_s - window.time_ms / 1000)
+            time_s = window.time_ms / 1000 + participant.clock_offset_s
+            self.connections.add(window.sightings, time_s, is_inside=participant.is_inside)
+        participant.windows.append(TimedWindow(time_s, window._replace(sightings=None)))
 
 
 class Measurements:
-    """The *participants* are the balancers that reported when the move began, once for each of their services."""
-
     def __init__(self, fleet: Fleet) -> None:
-        self.samplings = {facts.name: _estimate_sampling(facts) for facts in fleet.services}
-        self._participants = {(name, str(item)) for name, item in fleet.reporting}
-        self._inside = {str(item) for item in fleet.inside}
-        self._counts_packets = fleet.counts_packets
-        self._numbers: Mapping[tuple[str, str], int] = {}
-        """The number of each participant's window in the last round."""
-        self.rounds: Sequence[Round] = ()
-        """The latest ones of the current phase."""
-        self.baseline: Sequence[Round] = ()
-        self.is_returning = False
+        share = _SAMPLE_SIZE_TOTAL // len(fleet.services)
+        self._sample_size = min(max(share, _SAMPLE_SIZE_MIN), _SAMPLE_SIZE_MAX)
+        self.services = {facts.name: ServiceMeasurement(_estimate_sampling(facts), {}) for facts in fleet.services}
+        for name, member in fleet.reporting:
+            participant = Participant(str(member), fleet.contains(member), member.status.kind == "director")
+            self.services[name].participants[str(member)] = participant
 
-    def collect(self, fleet: Fleet, move: TrafficMove) -> bool:
-        """Adds a round if every participant has a new window of this phase, and returns whether it did."""
-        numbers = self._list_windows(fleet, move)
-        if not self._participants <= numbers.keys():
-            return False
-        self._numbers = numbers
-        self.rounds = [*self.rounds[1 - ROUNDS :], latest := fleet.sum_windows()]
-        if move.phase is MovePhase.PREPARING and not self._counts_packets:
-            for name, traffic in latest.services.items():
-                if name in self.samplings and traffic.total.active > 4 * _SAMPLE_SIZE:
-                    self.samplings[name] *= int(traffic.total.active / _SAMPLE_SIZE)
-                    self.rounds = ()
-        return True
+    def list_participants(self) -> Iterator[Participant]:
+        return (item for service in self.services.values() for item in service.participants.values())
 
-    def list_silent(self, fleet: Fleet, move: TrafficMove) -> list[str]:
-        """Returns the balancers for which the next round waits."""
-        return sorted(host for _, host in self._participants - self._list_windows(fleet, move).keys())
+    @property
+    def complete_s(self) -> float:
+        """The time up to which every participant has reported its packets."""
+        return min((item.measured_s for item in self.list_participants()), default=NEVER)
+
+    @property
+    def window_count(self) -> int:
+        """The number of windows that every participant has reported."""
+        return min((len(item.windows) for item in self.list_participants()), default=0)
+
+    def collect(self, fleet: Fleet, move: TrafficMove, now_s: float) -> None:
+        for name, member in fleet.reporting:
+            service, window = self.services.get(name), member.readiness.window
+            participant = service.participants.get(str(member)) if service else None
+            if service is None or participant is None or member.readiness.move_id != move.id:
+                continue
+            previous_ms = participant.windows[-1].window.time_ms if participant.windows else 0
+            if window.sampling != service.sampling or window.time_ms <= previous_ms:
+                continue
+            service.add(participant, window, now_s)
+            if move.phase is MovePhase.PREPARING and window.connections > 2 * self._sample_size:
+                self._reduce_sample(service, window.connections // self._sample_size)
+
+    def _reduce_sample(self, service: ServiceMeasurement, factor: int) -> None:
+        """Begins again, because the connections that leave the sample would seem to fall silent."""
+        service.sampling *= factor
+        service.connections = ConnectionLog()
+        for participant in service.participants.values():
+            participant.windows.clear()
+
+    def list_unreported(self, since_s: float) -> list[str]:
+        """Returns the balancers from which no usable window has arrived since a time."""
+        late = (item for item in self.list_participants() if item.received_s < since_s or not item.windows)
+        return sorted(item.host for item in late)
 
     def list_unconfirmed(self, fleet: Fleet, move: TrafficMove) -> list[str]:
         """Returns the balancers that do not follow the move's phase."""
         following = {(name, str(item)) for name, item in fleet.list_following(move)}
-        return sorted(host for _, host in self._participants - following)
-
-    def _list_windows(self, fleet: Fleet, move: TrafficMove) -> dict[tuple[str, str], int]:
-        return {
-            (name, str(item)): window.number
-            for name, item in fleet.list_following(move)
-            if (window := item.readiness.window).sampling == self.samplings.get(name)
-            if window.number > self._numbers.get((name, str(item)), 0)
-        }
-
-    def list_moving(self) -> list[str]:
-        """Returns the services whose traffic can verify the move."""
-        names = self.samplings if self.baseline else ()
-        return [name for name in names if self._count_moved(name) and _average(self.baseline, name).progress]
-
-    @property
-    def had_clients(self) -> bool:
-        return any(item.total.progress for each in self.baseline for item in each.services.values())
-
-    def compare(self, rounds: Sequence[Round]) -> dict[str, Comparison]:
-        return {
-            name: compare_traffic(
-                _average(self.baseline, name), _average(rounds, name), self._count_moved(name), len(rounds)
-            )
-            for name in self.samplings
-        }
-
-    def find_failures(self, rounds: Sequence[Round]) -> dict[str, Comparison]:
-        return {name: item for name, item in self.compare(rounds).items() if item.obstacle}
-
-    def has_new_connections(self, services: Sequence[str]) -> bool:
-        return any(_average(self.rounds, name).established for name in services)
-
-    def _count_moved(self, name: str) -> float:
-        """Any connection may move with a return."""
-        return _average(self.baseline, name, is_place=not self.is_returning).active
-
-    def name_carriers(self) -> str:
-        """Names the balancers to which the traffic has moved, or should have."""
-        before, after = self.baseline[-1].hosts, self.rounds[-1].hosts
-        hosts = [name for name in after if (name in self._inside) == self.is_returning]
-        return join_names([name for name in hosts if after[name].active > before.get(name, Traffic()).active] or hosts)
-
-    def name_remaining(self) -> str:
-        """Names the balancers of the place that still have traffic."""
-        hosts = self.rounds[-1].hosts
-        return join_names(name for name, item in hosts.items() if name in self._inside and not item.is_quiet)
-
-    def format_counts(self, comparisons: Mapping[str, Comparison]) -> str:
-        """Each service of a director has the counts of the whole host."""
-        sizes = dict.fromkeys(comparisons, 1 / len(comparisons)) if self._counts_packets else self.samplings
-        continuing = sum(max(0.0, item.continuing) * sizes[name] for name, item in comparisons.items())
-        moved = sum(self._count_moved(name) * sizes[name] for name in comparisons)
-        unit = "packets per second" if self._counts_packets else "active connections"
-        return f"{round(continuing):,} of {round(moved):,} {unit}"
-
-
-def sum_place(rounds: Sequence[Round]) -> Traffic:
-    return add_traffic(traffic.place for item in rounds for traffic in item.services.values())
-
-
-def _average(rounds: Sequence[Round], name: str, *, is_place: bool = False) -> Traffic:
-    found = [item.services.get(name) for item in rounds]
-    return average_traffic([(item.place if is_place else item.total) if item else Traffic() for item in found])
+        expected = {(name, host) for name, service in self.services.items() for host in service.participants}
+        return sorted(host for _, host in expected - following)
 
 
 def _estimate_sampling(facts: ServiceFacts) -> int:
     """Most open connections may be idle, so this only keeps the first measurement from overflowing."""
     flows = max((sum(entry.flows for entry in item.entries.values()) for item in facts.members), default=0)
-    return 1 + flows // (32 * _SAMPLE_SIZE)
+    return 1 + flows // (8 * SIGHTINGS_MAX)

@@ -5,7 +5,7 @@ no backend address, so `decode_intent` ignores them."""
 
 from dataclasses import replace
 from enum import StrEnum
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -32,7 +32,7 @@ class RecordRole(StrEnum):
     STATE = "state"
     """The last successful evacuation or return of a place. Its message is the operator's reason."""
     VERIFICATION = "verification"
-    """The last evacuation or drill of a place that its traffic has confirmed or refuted."""
+    """The last move of a place that its traffic has confirmed, refuted or put in doubt."""
 
 
 class MoveRecord(NamedTuple):
@@ -40,6 +40,8 @@ class MoveRecord(NamedTuple):
     move: TrafficMove
     sampling: int = 1
     """The balancers measure one of this many connections of the service."""
+    held_phase: str = ""
+    """The balancers to which this phase leads drop the service's SYNs until they have carried an older connection."""
 
     @property
     def is_progress(self) -> bool:
@@ -70,7 +72,8 @@ def encode_move_record(service: str, record: MoveRecord) -> FlowRecord:
     move = replace(
         move, message=message[:TEXT_BYTES_MAX].decode(errors="ignore") + "..." * (len(message) > TEXT_BYTES_MAX)
     )
-    stored = pb.MoveRecord(role=record.role, move=dataclass_to_message(pb.TrafficMove, move), sampling=record.sampling)
+    fields: dict[str, Any] = record._asdict() | {"move": dataclass_to_message(pb.TrafficMove, move)}
+    stored = pb.MoveRecord(**fields)
     return FlowRecord(
         status_flow(service, StatusKind.INTENT, f"{record.role}/{record.name}"),
         deadline_ms=NO_DEADLINE if record.is_evacuation else move.updated_ms + lifetime_ms,
@@ -82,7 +85,8 @@ def decode_move_record(data: bytes) -> MoveRecord | None:
     """Returns None for a backend's intent, malformed data, or a record of a later release."""
     try:
         stored = pb.BackendIntent.FromString(data).move_record
-        return MoveRecord(RecordRole(stored.role), message_to_dataclass(TrafficMove, stored.move), stored.sampling or 1)
+        move = message_to_dataclass(TrafficMove, stored.move)
+        return MoveRecord(RecordRole(stored.role), move, stored.sampling or 1, stored.held_phase)
     except DecodeError, ValueError:
         return None
 

@@ -4,28 +4,31 @@
 the move itself, which ends with its renewals (follower.py). A node that dies or is cut off thus undoes its move."""
 
 import math
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from rocinante.backends.evacuation.aftermath import Aftermath
+from rocinante.backends.evacuation.findings import Leg, Verdict
 from rocinante.backends.evacuation.fleet import Fleet
-from rocinante.backends.evacuation.measurements import ROUNDS, Measurements, sum_place
-from rocinante.backends.evacuation.messages import explain_obstacle, explain_remainder, join_names
+from rocinante.backends.evacuation.measurements import Measurements
+from rocinante.backends.evacuation.messages import describe_damage, describe_failure, describe_success, join_names
 from rocinante.backends.evacuation.records import LEASE_S, MoveRecord, RecordRole, encode_move_record
-from rocinante.backends.evacuation.traffic import Obstacle
+from rocinante.backends.evacuation.request_check import check_request
+from rocinante.backends.evacuation.verdict import Assessment, Conclusion
 from rocinante.backends.failover import ServiceFacts
-from rocinante.errors import FailedPrecondition, NotFound, Reason
 from rocinante.flows import FlowRecord
 from rocinante.formats.evacuation import MoveAction, MoveOutcome, MovePhase, MoveRequest, TrafficMove
 
 STEP_S: Final = 0.1
 _RENEWAL_S: Final = 1.0
-_PREPARATION_S: Final = 10.0
+_BASELINE_WINDOWS: Final = 4
+_PREPARATION_S: Final = 12.0
 """Time that the balancers get to share their flows, become ready, and see traffic."""
-_MOVE_S: Final = 20.0
-"""Time that the traffic gets to move while it keeps working. keepalived needs about 10 s for a director."""
-_RETURN_S: Final = _MOVE_S + 5.0
-"""A return without traffic is watched for `_MOVE_S`. A short pause at that moment gets this time to pass."""
+_DELIVERY_S: Final = 0.7
+"""Time in which a gateway normally acts on a changed record."""
+_UNDO_S: Final = 3.0
+"""Time in which the traffic is normally back on its old path."""
 _RECOVERY_S: Final = 30.0
 """Time that the traffic gets to resume after a failed move. If keepalived takes its 10 s to give a director the
 addresses back, TCP's next retransmission comes about 26 s after the failure."""
@@ -39,12 +42,13 @@ class _Result(NamedTuple):
     message: str
     has_succeeded: bool = False
     has_interrupted: bool = False
-    services: Sequence[str] = ()
-    """Those whose traffic has confirmed or refuted the move."""
+    broken_connections: int = 0
 
     def complete(self, move: TrafficMove) -> TrafficMove:
-        fields = {name: getattr(self, name) for name in ("outcome", "message", "has_succeeded", "has_interrupted")}
-        return replace(move, phase=MovePhase.FINISHED, **fields)
+        return replace(move, phase=MovePhase.FINISHED, **self._asdict())
+
+    def add_line(self, line: str) -> _Result:
+        return self._replace(message=f"{self.message}\n{line}")
 
 
 def _report_unverified(cause: str, *, has_succeeded: bool) -> _Result:
@@ -56,14 +60,14 @@ class MoveRun:
 
     def __init__(self, request: MoveRequest, services: Sequence[ServiceFacts], now_s: float, now_ms: int) -> None:
         self._fleet = fleet = Fleet(services, request.move.place, now_ms)
-        _check_request(request.move, fleet)
+        check_request(request.move, fleet)
         self._request = request
         self.move = replace(request.move, place=fleet.place, started_ms=now_ms, updated_ms=now_ms)
         self._measured = Measurements(fleet)
-        self._may_force = request.force and self.move.action is MoveAction.EVACUATE
-        """Whether an evacuation that harms no traffic stands without a verification."""
+        self._held: dict[str, MovePhase] = {}
+        """The services whose new connections wait at the target, with the phase that leads there."""
         self._decided: dict[tuple[str, RecordRole], MoveRecord] = {}
-        self._now_s = self._phase_s = self._round_s = now_s
+        self._now_s = self._phase_s = now_s
         self._now_ms = now_ms
         self._written: tuple[object, float] = None, -math.inf
         self._steps = self._run()
@@ -76,33 +80,31 @@ class MoveRun:
             return []
         self._fleet = Fleet(services, self.move.place, now_ms)
         self._now_s, self._now_ms = now_s, now_ms
-        if self._measured.collect(self._fleet, self.move):
-            self._round_s = now_s
+        self._measured.collect(self._fleet, self.move, now_s)
         next(self._steps, None)
-        samplings = dict(self._measured.samplings)
-        if self.has_ended or ((self.move, samplings) == self._written[0] and now_s - self._written[1] < _RENEWAL_S):
+        progress = {
+            name: MoveRecord(RecordRole.PROGRESS, self.move, service.sampling, self._held.get(name, ""))
+            for name, service in self._measured.services.items()
+        }
+        if self.has_ended or (progress == self._written[0] and now_s - self._written[1] < _RENEWAL_S):
             return []
-        self._written = (self.move, samplings), now_s
+        self._written = progress, now_s
         move = replace(self.move, updated_ms=now_ms)
-        progress = ((name, MoveRecord(RecordRole.PROGRESS, move, size)) for name, size in samplings.items())
-        decided = ((name, record) for (name, _), record in self._decided.items())
-        return [encode_move_record(name, record) for name, record in (*decided, *progress)]
+        return [
+            *(encode_move_record(name, record) for (name, _), record in self._decided.items()),
+            *(encode_move_record(name, record._replace(move=move)) for name, record in progress.items()),
+        ]
+
+    # --- the actions
 
     def _run(self) -> _Steps[None]:
-        action, is_evacuated = self.move.action, self._fleet.evacuation is not None
-        if is_evacuated == (action is not MoveAction.RETURN):
-            if is_evacuated:  # the owner, the reason and the services may be new
-                self._store_state(action)
-            text = f"{self.move.place} is {'already' if is_evacuated else 'not'} evacuated"
-            result = _Result(MoveOutcome.UNCHANGED, text, has_succeeded=True)
-        elif action is MoveAction.RETURN:
+        action = self.move.action
+        if action is MoveAction.RETURN:
             result = yield from self._return()
+        elif action is MoveAction.DRILL:
+            result = yield from self._drill()
         else:
             result = yield from self._evacuate()
-            if action is MoveAction.DRILL and result.has_succeeded:
-                back = yield from self._move_back()
-                outcome = MoveOutcome.MOVED if back.has_succeeded else back.outcome
-                result = back._replace(outcome=outcome, message=f"{result.message}\n{back.message}")
         self.move = result.complete(self.move)
         self._phase_s = self._now_s
         while self._elapsed_s < LEASE_S and not self._fleet.has_result(self.move):
@@ -110,208 +112,239 @@ class MoveRun:
         self.has_ended = True
 
     def _evacuate(self) -> _Steps[_Result]:
-        place, is_drill = self.move.place, self.move.action is MoveAction.DRILL
-        if refusal := (yield from self._prepare()):
-            return refusal
-        if self._measured.list_moving():
-            result = yield from self._withdraw()
-        elif self._carries_nothing():
-            result = _report_unverified(f"{place} carries no traffic", has_succeeded=not is_drill)
-        else:
-            result = _report_unverified(f"no connection through {place} is active", has_succeeded=self._may_force)
-        if not result.has_succeeded:
-            result = yield from self._undo(result, f"{place} is not evacuated")
-        verification = MoveRecord(RecordRole.VERIFICATION, replace(result.complete(self.move), updated_ms=self._now_ms))
-        self._decided |= {(name, verification.role): verification for name in result.services}
+        place = self.move.place
+        if self._fleet.evacuation:
+            self._store_state(MoveAction.EVACUATE)  # the owner and the reason may be new
+            return _Result(MoveOutcome.UNCHANGED, f"{place} is already evacuated", has_succeeded=True)
+        result = yield from self._withdraw()
         if not result.has_succeeded:
             return result
         self._store_state(MoveAction.EVACUATE)
-        if is_drill:
-            return result
         state = self._fleet.describe_empty() if result.outcome is MoveOutcome.MOVED else f"{place} is evacuated"
         return (yield from self._confirm(result, state))
 
+    def _drill(self) -> _Steps[_Result]:
+        """A drill stores an evacuation only if its way back breaks connections. It thus ends where it began even if
+        its node dies."""
+        there = yield from self._withdraw()
+        if not there.has_succeeded:
+            return there
+        back = yield from self._move_back()
+        outcome = MoveOutcome.MOVED if back.has_succeeded else back.outcome
+        return back._replace(outcome=outcome, message=f"{there.message}\n{back.message}")
+
     def _return(self) -> _Steps[_Result]:
-        if other := self._fleet.other_evacuation:
+        fleet = self._fleet
+        if not fleet.is_evacuated:
+            return _Result(MoveOutcome.UNCHANGED, f"{self.move.place} is not evacuated", has_succeeded=True)
+        if other := fleet.other_evacuation:
             self._store_state(MoveAction.RETURN)
             return _report_unverified(f"{other.place} is still evacuated", has_succeeded=True)
+        if self._request.force:
+            return (yield from self._force_return())
         return (yield from self._prepare()) or (yield from self._move_back())
+
+    def _force_return(self) -> _Steps[_Result]:
+        """Needs no other balancer, because it is the way out of a cut WAN."""
+        self._store_state(MoveAction.RETURN)
+        result = _report_unverified("the return was forced", has_succeeded=True)
+        self._begin(MovePhase.SETTLING, result.message)
+        while (missing := self._fleet.list_unreturned()) and self._elapsed_s < LEASE_S:
+            yield
+        return result.add_line(_describe_unconfirmed(missing) if missing else f"{self.move.place} is in service")
+
+    # --- their legs
 
     def _prepare(self) -> _Steps[_Result | None]:
         """Measures the baseline, and waits until the move is safe. Returns the refusal, if there is one."""
         measured, is_return = self._measured, self.move.action is MoveAction.RETURN
         self._begin(MovePhase.PREPARING, "measuring the traffic")
         while True:
-            yield
-            measured.baseline = measured.rounds
+            yield from self._await_reports(_PREPARATION_S)
             is_over = self._elapsed_s >= _PREPARATION_S
-            if len(measured.rounds) < ROUNDS - 1 and not is_over:
+            if measured.window_count < _BASELINE_WINDOWS and not is_over:
                 continue
             problem = "" if self._request.force else self._fleet.explain_risk(self.move.action)
-            if not problem and (not measured.rounds or self._now_s - self._round_s >= LEASE_S):
+            if not problem and (silent := measured.list_unreported(self._now_s - LEASE_S)):
                 problem = (
-                    f"{join_names(measured.list_silent(self._fleet, self.move))} did not take part. Another move may "
-                    "be running, or the agent is stopped or cut off"
+                    f"{join_names(silent)} did not take part. Another move may be running, or the agent is stopped or "
+                    "cut off"
                 )
-            if not problem and (is_over or is_return or measured.list_moving() or self._carries_nothing()):
+            if not problem and (is_over or is_return or self._assess_baseline().has_traffic or self._carries_nothing()):
                 return None
             if is_over:
                 return _Result(MoveOutcome.REFUSED, f"refused: {problem}")
 
     def _carries_nothing(self) -> bool:
         """Returns whether the clients are known to go elsewhere. Without any, the place may be the one to get them."""
-        has_none = self._measured.had_clients and all(item.status.connections == 0 for item in self._fleet.inside)
-        return sum_place(self._measured.baseline).is_quiet and (has_none or self._fleet.is_standby)
+        participants = list(self._measured.list_participants())
+        if any(item.is_inside and item.traffic_s > -math.inf for item in participants):
+            return False
+        has_clients = any(item.traffic_s > -math.inf for item in participants)
+        has_none = has_clients and all(item.status.connections == 0 for item in self._fleet.inside)
+        return has_none or self._fleet.is_standby
 
     def _withdraw(self) -> _Steps[_Result]:
-        measured = self._measured
-        self._begin(MovePhase.WITHDRAWING, f"moving the traffic away from {self.move.place}")
-        moving, moved_s = measured.list_moving(), math.inf
-        unverified = set(moving)
-        while True:
-            yield
-            if failure := self._find_failure():
-                return failure
-            if not (rounds := measured.rounds):
-                continue
-            remainder, is_over = sum_place(rounds[-1:]), self._elapsed_s >= _MOVE_S
-            moved_s = min(moved_s, self._elapsed_s) if remainder.is_quiet else math.inf
-            if len(rounds) == ROUNDS and sum_place(rounds).is_quiet and not measured.find_failures(rounds):
-                unverified -= {name for name, item in measured.compare(rounds).items() if item.is_conclusive}
-                if not unverified:
-                    return self._report_success(f"moved to {measured.name_carriers()} after {moved_s:.1f} s", moving)
-            if is_over and sum_place(rounds).is_quiet:
-                cause = f"the connections of {join_names(sorted(unverified or moving))} were too rarely active"
-                return _report_unverified(cause, has_succeeded=self._may_force)
-            if is_over and not remainder.is_quiet:
-                cause = self._explain_remainder()
-                if self._may_force:
-                    return _report_unverified(cause, has_succeeded=True)
-                return _Result(MoveOutcome.UNDONE, f"undone after {self._elapsed_s:.0f} s: {cause}", services=moving)
-
-    def _explain_remainder(self) -> str:
-        """A successor may have found its own fault by now, and have given the traffic back."""
-        measured = self._measured
-        return explain_remainder(
-            measured.name_remaining(), sum_place(measured.rounds[-1:]), self._fleet.successor_fault
-        )
+        place, is_drill = self.move.place, self.move.action is MoveAction.DRILL
+        may_force = self._request.force and not is_drill
+        state = f"{place} is not evacuated"
+        if refusal := (yield from self._prepare()):
+            return refusal
+        baseline = self._assess_baseline()
+        if not baseline.has_traffic and not baseline.offloaded and self._carries_nothing():
+            result = _report_unverified(f"{place} carries no traffic", has_succeeded=not is_drill)
+            return result.add_line(state) if is_drill else result
+        if baseline.offloaded and not may_force:
+            cause = describe_failure(baseline, Conclusion.OFFLOADED, "")
+            return _report_unverified(cause, has_succeeded=False).add_line(state)
+        if not baseline.has_traffic and not may_force:
+            return _report_unverified(f"no connection through {place} is active", has_succeeded=False).add_line(state)
+        forced = (Conclusion.SILENT, Conclusion.IDLE, Conclusion.OFFLOADED, Conclusion.REMAINING)
+        result, assessment = yield from self._run_leg(MovePhase.WITHDRAWING, forced if may_force else ())
+        return result if result.has_succeeded else (yield from self._undo(result, assessment, state))
 
     def _move_back(self) -> _Steps[_Result]:
-        place = self.move.place
-        self._measured.baseline, self._measured.is_returning = self._measured.rounds, True
-        self._begin(MovePhase.RETURNING, f"moving the traffic back to {place}")
-        while (result := self._find_failure() or self._find_completed_return()) is None:
-            yield
-        if not result.has_succeeded:
-            return (yield from self._undo(result, f"{place} stays evacuated"))
-        self._store_state(MoveAction.RETURN)
-        return (yield from self._confirm(result, f"{place} is in service"))
+        """A place need not get traffic, so its return stands unless the traffic suffers. The old path of a drill has
+        just worked, so there silence is not enough to keep the traffic away from it."""
+        place, is_drill = self.move.place, self.move.action is MoveAction.DRILL
+        accepted = (Conclusion.SILENT, Conclusion.IDLE, Conclusion.OFFLOADED, *[Conclusion.STOPPED] * is_drill)
+        result, assessment = yield from self._run_leg(MovePhase.RETURNING, accepted)
+        if result.has_succeeded or (is_drill and not result.has_interrupted):
+            if not is_drill:
+                self._store_state(MoveAction.RETURN)
+            return (yield from self._confirm(result, f"{place} is in service"))
+        if is_drill:
+            self._store_state(MoveAction.EVACUATE, "the return of a drill has broken connections")
+        return (yield from self._undo(result, assessment, f"{place} stays evacuated"))
 
-    def _find_completed_return(self) -> _Result | None:
-        """A place need not get traffic, so its return stands unless the traffic suffers."""
-        measured, rounds = self._measured, self._measured.rounds
-        if len(rounds) < ROUNDS or measured.find_failures(rounds) or measured.find_failures(rounds[-1:]):
-            return None
-        verified = [name for name, item in measured.compare(rounds).items() if item.is_conclusive]
-        if verified and all(sum_place([item]).progress for item in rounds):
-            return self._report_success(f"returned to {measured.name_carriers()}", verified)
-        if self._elapsed_s >= _MOVE_S or not measured.list_moving():
-            return _report_unverified(f"no traffic was seen at {self.move.place}", has_succeeded=True)
-        return None
+    def _run_leg(self, phase: MovePhase, accepted: Sequence[Conclusion]) -> _Steps[tuple[_Result, Assessment]]:
+        """Moves the traffic, and watches it. The leg succeeds if it is confirmed, or has an `accepted` conclusion."""
+        measured, is_return = self._measured, phase is MovePhase.RETURNING
+        yield from self._hold_new_connections(phase)
+        self._begin(phase, f"moving the traffic {'back to' if is_return else 'away from'} {self.move.place}")
+        leg = Leg(self._now_s, is_return)
+        while True:
+            yield from self._await_reports()
+            assessment = Assessment(measured, leg)
+            self._release(name for name, finding in assessment.findings.items() if finding.has_carried_on)
+            if conclusion := assessment.conclude():
+                result = self._judge(assessment, conclusion, is_accepted=conclusion in accepted)
+                self._store_verifications(result, assessment)
+                return result, assessment
+            if silent := measured.list_unreported(self._now_s - LEASE_S):
+                message = f"undone after {self._elapsed_s:.0f} s: {join_names(silent)} stopped reporting"
+                return _Result(MoveOutcome.UNDONE, message), assessment
 
-    def _find_failure(self) -> _Result | None:
-        """A pause while the routes converge is no failure, unless it lasts for all rounds."""
-        measured, undone = self._measured, f"undone after {self._elapsed_s:.0f} s"
-        if self._now_s - self._round_s >= LEASE_S:
-            silent = join_names(measured.list_silent(self._fleet, self.move))
-            return _Result(MoveOutcome.UNDONE, f"{undone}: {silent} stopped reporting")
-        if len(measured.rounds) < ROUNDS:
-            return None
-        *earlier, latest = (measured.find_failures([item]) for item in measured.rounds)
-        failures = {name: item for name, item in latest.items() if all(name in others for others in earlier)}
-        if self._elapsed_s >= (_RETURN_S if measured.is_returning else _MOVE_S):
-            failures = measured.find_failures(measured.rounds) | latest
-        # The pause between TCP's retransmissions soon exceeds one window, which would hide how far they get.
-        recent = measured.find_failures(measured.rounds[1:])
-        failures = {name: recent.get(name, item) for name, item in failures.items()}
-        if not (obstacle := next((item.obstacle for item in failures.values()), None)):
-            return None
-        counts = f"{measured.format_counts(failures)} of {join_names(failures)} got a response"
-        message = f"{undone}: {counts}. {explain_obstacle(obstacle, measured.name_carriers())}"
-        if obstacle is Obstacle.NEW_CONNECTIONS and self.move.phase is MovePhase.WITHDRAWING:
-            # If only one direction has moved, the first response of a new connection can arrive before its entry.
-            is_half_moved = sum_place(measured.rounds[-1:]).active
-            message = f"{undone}: {self._explain_remainder()}" if is_half_moved else message
-        return _Result(MoveOutcome.UNDONE, message, has_interrupted=True, services=list(failures))
+    def _judge(self, assessment: Assessment, conclusion: Conclusion, *, is_accepted: bool) -> _Result:
+        if conclusion is Conclusion.CONFIRMED:
+            return _Result(MoveOutcome.MOVED, describe_success(assessment), has_succeeded=True)
+        cause = describe_failure(assessment, conclusion, self._fleet.successor_fault)
+        if is_accepted or conclusion not in (Conclusion.BROKEN, Conclusion.REMAINING):
+            return _report_unverified(cause, has_succeeded=is_accepted)
+        message = f"undone after {self._elapsed_s:.0f} s: {cause}"
+        return _Result(MoveOutcome.UNDONE, message, has_interrupted=conclusion is Conclusion.BROKEN)
 
-    def _report_success(self, beginning: str, verified: Sequence[str]) -> _Result:
-        measured = self._measured
-        comparisons = measured.compare(measured.rounds)
-        message = f"{beginning}: {measured.format_counts({name: comparisons[name] for name in verified})} continue"
-        if measured.has_new_connections(verified):
-            message += ", and new ones work"
-        if idle := comparisons.keys() - verified:
-            message += f" (not verified without traffic: {join_names(sorted(idle))})"
-        return _Result(MoveOutcome.MOVED, message, has_succeeded=True, services=verified)
-
-    def _undo(self, result: _Result, state: str) -> _Steps[_Result]:
-        """Traffic that ends by itself looks like a fault. It refutes the move only if it resumes on the old path."""
+    def _undo(self, result: _Result, assessment: Assessment, state: str) -> _Steps[_Result]:
+        """Lets the balancers follow the stored state again, and counts what the move has cost."""
         self._begin(MovePhase.SETTLING, result.message)
-        while result.has_interrupted:
+        aftermath = Aftermath(self._measured, assessment, self._now_s)
+        while self._elapsed_s < _UNDO_S:
             yield
-            if (rounds := self._measured.rounds[-1:]) and not self._measured.find_failures(rounds):
-                state += ", and the connections continue"
-                break
-            if self._elapsed_s >= _RECOVERY_S:
-                state += (
-                    ", but not all connections have resumed. If the clients have become idle by themselves, repeat the "
-                    "command"
-                )
-                result = result._replace(services=())
-                break
-        return result._replace(message=f"{result.message}\n{state}")
+        self._release(self._held)
+        while self._elapsed_s < _RECOVERY_S and not aftermath.is_over:
+            yield from self._await_reports(_RECOVERY_S)
+        damages = aftermath.count_damage()
+        broken = {
+            name: damage.count_broken(is_fault=result.has_interrupted) * assessment.samplings[name]
+            for name, damage in damages.items()
+        }
+        result = result.add_line(
+            state + describe_damage(damages, has_counted_traffic_back=aftermath.has_counted_traffic_back)
+        )
+        self._store_verifications(result, assessment, broken)
+        return result._replace(broken_connections=sum(broken.values()))
 
     def _confirm(self, result: _Result, state: str) -> _Steps[_Result]:
         """Waits until the balancers have the stored state, which unlike the move outlasts a lost link."""
+        self._release(self._held)
         self._begin(MovePhase.SETTLING, result.message)
         while missing := self._measured.list_unconfirmed(self._fleet, self.move):
             if self._elapsed_s >= LEASE_S:
-                warning = f"{join_names(missing)} has not confirmed the change: check `rocinante failover status`"
-                return _Result(MoveOutcome.NOT_VERIFIED, f"{result.message}\n{warning}")
+                return _Result(MoveOutcome.NOT_VERIFIED, result.message).add_line(_describe_unconfirmed(missing))
             yield
-        return result._replace(message=f"{result.message}\n{state}")
+        return result.add_line(state)
+
+    # --- new connections
+
+    def _hold_new_connections(self, phase: MovePhase) -> _Steps[None]:
+        """A connection that begins in another datacenter depends on the path between the two as much as those that
+        move there, and would be lost if that is undone. The target therefore drops SYNs until that path has worked,
+        which takes a moment if connections are active regularly. TCP repeats a SYN after a second."""
+        if not self._fleet.is_whole_datacenter:
+            return
+        for name, finding in self._assess_baseline(is_return=phase is MovePhase.RETURNING).findings.items():
+            if any(not connection.is_udp for connection in finding.regular):
+                self._held[name] = phase
+                self._measured.services[name].held_until_s = math.inf
+        due_s = self._now_s + _DELIVERY_S
+        while self._held and self._now_s < due_s:
+            yield
+
+    def _release(self, services: Iterable[str]) -> None:
+        for name in self._held.keys() & set(services):
+            del self._held[name]
+            self._measured.services[name].held_until_s = self._now_s + _DELIVERY_S
+
+    # --- the clock and the records
 
     def _begin(self, phase: MovePhase, message: str) -> None:
         self.move = replace(self.move, phase=phase, message=message)
-        self._phase_s = self._round_s = self._now_s
-        self._measured.rounds = ()
+        self._phase_s = self._now_s
 
     @property
     def _elapsed_s(self) -> float:
         return self._now_s - self._phase_s
 
-    def _store_state(self, action: MoveAction) -> None:
-        move = replace(self.move, action=action, message=self._request.reason, updated_ms=self._now_ms)
+    def _await_reports(self, phase_s_max: float = math.inf) -> _Steps[None]:
+        """Waits for news from the slowest balancer, because an assessment takes as long as there are connections."""
+        complete_s, due_s = self._measured.complete_s, self._now_s + _RENEWAL_S
+        yield
+        while self._measured.complete_s < complete_s + _RENEWAL_S / 2:
+            if self._now_s >= due_s or self._elapsed_s >= phase_s_max:
+                return
+            yield
+
+    def _assess_baseline(self, *, is_return: bool = False) -> Assessment:
+        return Assessment(self._measured, Leg(self._measured.complete_s, is_return))
+
+    def _store_state(self, action: MoveAction, reason: str = "") -> None:
+        # The newest state applies, even if the previous one is from a datacenter whose clock is ahead.
+        updated_ms = max(self._now_ms, self._fleet.state_updated_ms + 1)
+        move = replace(self.move, action=action, message=reason or self._request.reason, updated_ms=updated_ms)
         record = MoveRecord(RecordRole.STATE, move)
-        self._decided |= {(name, record.role): record for name in self._measured.samplings}
+        self._decided |= {(name, record.role): record for name in self._measured.services}
+
+    def _store_verifications(
+        self, result: _Result, assessment: Assessment, broken: Mapping[str, int] = frozendict()
+    ) -> None:
+        """Stores the result for each service whose connections have confirmed it, or have put it in doubt. A return
+        shows nothing about the loss of the place, so it is stored only as a fault."""
+        if result.has_interrupted:
+            services = assessment.list_services(Verdict.BROKEN)
+        elif assessment.leg.is_return:
+            services = []
+        elif result.outcome is MoveOutcome.MOVED:
+            services = assessment.list_services(Verdict.CONFIRMED)
+        else:  # only a verified move refutes an earlier fault
+            doubted = assessment.list_services(Verdict.SILENT, Verdict.STOPPED)
+            services = [name for name in doubted if name not in self._fleet.list_interrupted()]
+        move = replace(result.complete(self.move), updated_ms=self._now_ms)
+        move = replace(move, action=MoveAction.RETURN) if assessment.leg.is_return else move
+        for name in services:
+            is_verified = move.outcome is MoveOutcome.MOVED and self._measured.services[name].follows_connections
+            own = replace(move, has_succeeded=is_verified, broken_connections=broken.get(name, 0))
+            self._decided[name, RecordRole.VERIFICATION] = MoveRecord(RecordRole.VERIFICATION, own)
 
 
-def _check_request(move: TrafficMove, fleet: Fleet) -> None:
-    if not fleet.services:
-        raise NotFound(f"no gateway or director with services is in {move.place!r}: check `rocinante failover status`")
-    for recent in fleet.list_moves():
-        if recent.phase is not MovePhase.FINISHED:
-            message = f"a move of {recent.place} is running ({recent.action}): wait until it has finished"
-            raise FailedPrecondition(message, reason=Reason.MOVE_IN_PROGRESS)
-    if (stored := fleet.evacuation) and move.owner and stored.owner != move.owner:
-        holder = f"the owner {stored.owner}" if stored.owner else "no owner"
-        raise FailedPrecondition(
-            f"{stored.place} is evacuated with {holder}{stored.message and f' ({stored.message})'}, so {move.owner} "
-            "may not change that: wait until it has returned, or override the state with a request that has no owner",
-            reason=Reason.EVACUATION_HAS_OTHER_OWNER,
-        )
-    other = fleet.other_evacuation
-    if move.action is MoveAction.DRILL and (evacuated := stored or other):
-        raise FailedPrecondition(f"{evacuated.place} is evacuated: return it before a drill")
-    if move.action is MoveAction.RETURN and other and not stored:
-        raise FailedPrecondition(f"{move.place} is evacuated as {other.place}: return {other.place} instead")
+def _describe_unconfirmed(hosts: Iterable[str]) -> str:
+    return f"{join_names(hosts)} has not confirmed the change: check `rocinante failover status`"

@@ -91,6 +91,7 @@ class CommonBackends:
 
         With `owner`, raises FailedPrecondition instead of changing an evacuation that has another owner, or none.
         `force` begins the move although `check_failover` is not safe, and keeps an evacuation that is not verified.
+        A forced return takes effect at once, and is not watched.
         Raises NotFound for an unknown place, and FailedPrecondition during another move."""
         _reject_empty(owner=owner)
         request = pb.MoveTrafficRequest(action=str(action), place=place, reason=reason, owner=owner, force=force)

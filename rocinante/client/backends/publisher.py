@@ -69,6 +69,7 @@ class StatusPublisher:
         """The votes that the cluster has, and the number of disruptions before they were written."""
         self._votes_written_s = -math.inf
         self._records: dict[StatusKind, list[FlowRecord]] = {StatusKind.VOTES: [], StatusKind.REPORT: []}
+        self._has_measured = False
         self._has_changed = False
         self._repeat_s = 0.0
         self._paused_until_s = 0.0
@@ -197,11 +198,23 @@ class StatusPublisher:
         if (due_ms := 1000 * (self._due_s - now_s)) < report.silent_after_ms:
             report = report._replace(next_report_ms=max(1, math.ceil(due_ms)))
         report = report._replace(readiness=report.readiness._replace(sessions=self._sessions))
-        yield self._encode(StatusKind.REPORT, _add_idle_times(report, self._idle_times), lifetime_s)
+        report = _add_idle_times(report, self._idle_times)
+        yield self._encode(StatusKind.REPORT, report, lifetime_s)
         if (is_due or version != self._written_votes) and (report.check_timeout_ms or self._records[StatusKind.VOTES]):
             self._votes_written_s = now_s
             yield self._encode(StatusKind.VOTES, votes, votes_lifetime_s)
         self._written_votes = version
+        self._delete_surplus_parts(report)
+
+    def _delete_surplus_parts(self, report: BalancerReport) -> None:
+        """The measurements of a move take many parts, which would otherwise be repeated empty from then on."""
+        records = self._records[StatusKind.REPORT]
+        if self._has_measured and not report.readiness.move_id:
+            needed = len(encode_report(self._header.service, StatusKind.REPORT, report, 0))
+            if surplus := [record.original for record in records[needed:]]:
+                self._flows.delete(surplus, timeout_s=constants.AFFINITY_REQUEST_TIMEOUT_S)
+                del records[needed:]
+        self._has_measured = bool(report.readiness.move_id)
 
     def _encode(self, kind: StatusKind, report: BalancerReport, lifetime_s: float) -> _Write:
         self._records[kind] = encode_report(self._header.service, kind, report, len(self._records[kind]))

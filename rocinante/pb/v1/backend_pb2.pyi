@@ -23,7 +23,7 @@ class MoveTrafficRequest(_message.Message):
     def __init__(self, action: _Optional[str] = ..., place: _Optional[str] = ..., reason: _Optional[str] = ..., owner: _Optional[str] = ..., force: _Optional[bool] = ..., id: _Optional[str] = ...) -> None: ...
 
 class TrafficMove(_message.Message):
-    __slots__ = ("id", "action", "place", "phase", "outcome", "has_succeeded", "has_interrupted", "message", "owner", "requested_by", "started_ms", "updated_ms")
+    __slots__ = ("id", "action", "place", "phase", "outcome", "has_succeeded", "has_interrupted", "message", "owner", "requested_by", "started_ms", "updated_ms", "broken_connections")
     ID_FIELD_NUMBER: _ClassVar[int]
     ACTION_FIELD_NUMBER: _ClassVar[int]
     PLACE_FIELD_NUMBER: _ClassVar[int]
@@ -36,6 +36,7 @@ class TrafficMove(_message.Message):
     REQUESTED_BY_FIELD_NUMBER: _ClassVar[int]
     STARTED_MS_FIELD_NUMBER: _ClassVar[int]
     UPDATED_MS_FIELD_NUMBER: _ClassVar[int]
+    BROKEN_CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
     id: str
     action: str
     place: str
@@ -48,7 +49,8 @@ class TrafficMove(_message.Message):
     requested_by: str
     started_ms: int
     updated_ms: int
-    def __init__(self, id: _Optional[str] = ..., action: _Optional[str] = ..., place: _Optional[str] = ..., phase: _Optional[str] = ..., outcome: _Optional[str] = ..., has_succeeded: _Optional[bool] = ..., has_interrupted: _Optional[bool] = ..., message: _Optional[str] = ..., owner: _Optional[str] = ..., requested_by: _Optional[str] = ..., started_ms: _Optional[int] = ..., updated_ms: _Optional[int] = ...) -> None: ...
+    broken_connections: int
+    def __init__(self, id: _Optional[str] = ..., action: _Optional[str] = ..., place: _Optional[str] = ..., phase: _Optional[str] = ..., outcome: _Optional[str] = ..., has_succeeded: _Optional[bool] = ..., has_interrupted: _Optional[bool] = ..., message: _Optional[str] = ..., owner: _Optional[str] = ..., requested_by: _Optional[str] = ..., started_ms: _Optional[int] = ..., updated_ms: _Optional[int] = ..., broken_connections: _Optional[int] = ...) -> None: ...
 
 class CheckFailoverRequest(_message.Message):
     __slots__ = ("service", "without", "skip_sessions", "stale")
@@ -397,14 +399,16 @@ class BackendIntent(_message.Message):
     def __init__(self, service: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., owner: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., cut_sessions: _Optional[int] = ..., cut_connections: _Optional[int] = ..., move_record: _Optional[_Union[MoveRecord, _Mapping]] = ...) -> None: ...
 
 class MoveRecord(_message.Message):
-    __slots__ = ("role", "move", "sampling")
+    __slots__ = ("role", "move", "sampling", "held_phase")
     ROLE_FIELD_NUMBER: _ClassVar[int]
     MOVE_FIELD_NUMBER: _ClassVar[int]
     SAMPLING_FIELD_NUMBER: _ClassVar[int]
+    HELD_PHASE_FIELD_NUMBER: _ClassVar[int]
     role: str
     move: TrafficMove
     sampling: int
-    def __init__(self, role: _Optional[str] = ..., move: _Optional[_Union[TrafficMove, _Mapping]] = ..., sampling: _Optional[int] = ...) -> None: ...
+    held_phase: str
+    def __init__(self, role: _Optional[str] = ..., move: _Optional[_Union[TrafficMove, _Mapping]] = ..., sampling: _Optional[int] = ..., held_phase: _Optional[str] = ...) -> None: ...
 
 class BalancerReport(_message.Message):
     __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions", "counts_connections", "problem", "started_ms", "stopped_ms", "cookie_scopes", "return_addresses", "next_report_ms", "forget_after_ms", "host_marks", "listeners", "service_count", "used_return_addresses", "readiness", "ttl_ms")
@@ -462,8 +466,27 @@ class BalancerReport(_message.Message):
         filtered: int
         uninstalled: int
         def __init__(self, masqueraded: _Optional[int] = ..., local: _Optional[int] = ..., filtered: _Optional[int] = ..., uninstalled: _Optional[int] = ...) -> None: ...
+    class Window(_message.Message):
+        __slots__ = ("time_ms", "sampling", "requests", "responses", "routed", "sightings", "connections", "is_offloaded")
+        TIME_MS_FIELD_NUMBER: _ClassVar[int]
+        SAMPLING_FIELD_NUMBER: _ClassVar[int]
+        REQUESTS_FIELD_NUMBER: _ClassVar[int]
+        RESPONSES_FIELD_NUMBER: _ClassVar[int]
+        ROUTED_FIELD_NUMBER: _ClassVar[int]
+        SIGHTINGS_FIELD_NUMBER: _ClassVar[int]
+        CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
+        IS_OFFLOADED_FIELD_NUMBER: _ClassVar[int]
+        time_ms: int
+        sampling: int
+        requests: int
+        responses: int
+        routed: int
+        sightings: bytes
+        connections: int
+        is_offloaded: bool
+        def __init__(self, time_ms: _Optional[int] = ..., sampling: _Optional[int] = ..., requests: _Optional[int] = ..., responses: _Optional[int] = ..., routed: _Optional[int] = ..., sightings: _Optional[bytes] = ..., connections: _Optional[int] = ..., is_offloaded: _Optional[bool] = ...) -> None: ...
     class Readiness(_message.Message):
-        __slots__ = ("state", "reason", "is_replicated", "takeover_group", "has_bgp_session", "lagging_links", "sessions", "listen_hosts", "has_vrrp_daemon", "is_local", "sync_delay_ms", "left_out", "is_evacuated", "move_id", "move_phase", "window_number", "sampling", "traffic")
+        __slots__ = ("state", "reason", "is_replicated", "takeover_group", "has_bgp_session", "lagging_links", "sessions", "listen_hosts", "has_vrrp_daemon", "is_local", "sync_delay_ms", "left_out", "is_evacuated", "move_id", "move_phase", "window_number", "sampling", "traffic", "window")
         STATE_FIELD_NUMBER: _ClassVar[int]
         REASON_FIELD_NUMBER: _ClassVar[int]
         IS_REPLICATED_FIELD_NUMBER: _ClassVar[int]
@@ -482,6 +505,7 @@ class BalancerReport(_message.Message):
         WINDOW_NUMBER_FIELD_NUMBER: _ClassVar[int]
         SAMPLING_FIELD_NUMBER: _ClassVar[int]
         TRAFFIC_FIELD_NUMBER: _ClassVar[int]
+        WINDOW_FIELD_NUMBER: _ClassVar[int]
         state: str
         reason: str
         is_replicated: bool
@@ -500,7 +524,8 @@ class BalancerReport(_message.Message):
         window_number: int
         sampling: int
         traffic: _containers.RepeatedScalarFieldContainer[int]
-        def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., is_replicated: _Optional[bool] = ..., takeover_group: _Optional[int] = ..., has_bgp_session: _Optional[bool] = ..., lagging_links: _Optional[_Iterable[str]] = ..., sessions: _Optional[int] = ..., listen_hosts: _Optional[int] = ..., has_vrrp_daemon: _Optional[bool] = ..., is_local: _Optional[bool] = ..., sync_delay_ms: _Optional[int] = ..., left_out: _Optional[_Union[BalancerReport.LeftOut, _Mapping]] = ..., is_evacuated: _Optional[bool] = ..., move_id: _Optional[str] = ..., move_phase: _Optional[str] = ..., window_number: _Optional[int] = ..., sampling: _Optional[int] = ..., traffic: _Optional[_Iterable[int]] = ...) -> None: ...
+        window: BalancerReport.Window
+        def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., is_replicated: _Optional[bool] = ..., takeover_group: _Optional[int] = ..., has_bgp_session: _Optional[bool] = ..., lagging_links: _Optional[_Iterable[str]] = ..., sessions: _Optional[int] = ..., listen_hosts: _Optional[int] = ..., has_vrrp_daemon: _Optional[bool] = ..., is_local: _Optional[bool] = ..., sync_delay_ms: _Optional[int] = ..., left_out: _Optional[_Union[BalancerReport.LeftOut, _Mapping]] = ..., is_evacuated: _Optional[bool] = ..., move_id: _Optional[str] = ..., move_phase: _Optional[str] = ..., window_number: _Optional[int] = ..., sampling: _Optional[int] = ..., traffic: _Optional[_Iterable[int]] = ..., window: _Optional[_Union[BalancerReport.Window, _Mapping]] = ...) -> None: ...
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     CHECK_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]

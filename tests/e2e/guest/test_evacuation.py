@@ -95,14 +95,14 @@ def check_last_director(pair: Pair) -> None:
     assert "no other director" in pair.move("evacuate", FIRST, MoveOutcome.REFUSED)
     assert "packets still reach lvs1" in pair.move("evacuate", FIRST, MoveOutcome.NOT_VERIFIED, force=True)
     assert pair.lab.status(FIRST)["balancer"]["evacuated"]
-    assert "packets per second continue" in pair.move("return", FIRST, MoveOutcome.MOVED)
+    assert "packets per second arrive there" in pair.move("return", FIRST, MoveOutcome.MOVED)
 
 
 def check_bad_evacuation(pair: Pair) -> None:
     pair.lab.run(SECOND, "nft", FIREWALL)
     message = pair.move("evacuate", FIRST, MoveOutcome.UNDONE)
     assert "reached lvs2 in dc1, but no response came back" in message
-    assert message.endswith("lvs1 is not evacuated, and the connections continue")
+    assert message.endswith("lvs1 is not evacuated")
     pair.lab.run(SECOND, "nft", "delete table inet fault")
 
 

@@ -49,7 +49,7 @@ def test_drill_shows_the_traffic_move_and_loses_no_connection(tmp_path_factory: 
             page.click("dialog [type=submit]")
             lab.wait_for("the drill has finished", lambda: page.count("#failover-moves .role:not(.running)"))
             wait_texts(page, "#failover-moves .role", "moved")
-            page.wait_text("failover-moves", "12 of 12 active connections continue")
+            page.wait_text("failover-moves", "12 of 12 connections continue")
             wait_texts(page, ".datacenter-load", *IN_DC1)
             pictures = page.run_script("return pictures")
             assert ["preparing", *IN_DC1] in pictures

@@ -41,7 +41,9 @@ IN_SERVICE = make_gateway("gateway1", "dc1", 487), REMOTE
 EVACUATED = make_gateway("gateway1", "dc1", 0, "evacuated", XSS_PAYLOAD), replace(REMOTE, connections=487)
 RUNNING = TrafficMove("a1", MoveAction.EVACUATE, "dc1", requested_by="ops", started_ms=NOW_MS, updated_ms=NOW_MS)
 MOVED = replace(RUNNING, phase=MovePhase.FINISHED, outcome=MoveOutcome.MOVED, has_succeeded=True, message="it moved")
-UNDONE = replace(MOVED, id="b2", outcome=MoveOutcome.UNDONE, has_succeeded=False, message=XSS_PAYLOAD)
+UNDONE = replace(
+    MOVED, id="b2", outcome=MoveOutcome.UNDONE, has_succeeded=False, has_interrupted=True, message=XSS_PAYLOAD
+)
 
 
 @pytest.fixture

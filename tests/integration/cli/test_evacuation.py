@@ -3,30 +3,31 @@
 import asyncio
 import json
 import socket
+import time
 from contextlib import ExitStack
 from types import SimpleNamespace
 
 import httpx
 import pytest
 
-from rocinante.agents.balancer import evacuation
 from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
-from rocinante.backends.evacuation.traffic import Traffic
 from rocinante.backends.records import CONNTRACK_AGENT
 from rocinante.client import Client, MoveOutcome, RestClient
 from rocinante.errors import EXIT_CONDITION, EXIT_FAILED, InvalidArgument
+from rocinante.flows.session import SESSION_ZONE, StatusKind
 from rocinante.formats.agents import AgentView
 from tests.support.cluster import Cluster
 from tests.support.gateway_plans import FakeHost
 from tests.support.polling import wait_until
 from tests.support.ports import refused_endpoint
 from tests.unit.agents.balancer.fake_plane import FakePlane
+from tests.unit.backends.evacuation.packets import REJECTED, TCP, WORKS, Meter
 
 pytestmark = pytest.mark.slow
 
 
 class Pair(ExitStack):
-    """lb1 carries 40 connections unless it is evacuated."""
+    """lb1 carries all connections unless it is evacuated."""
 
     def __init__(self, directory, cluster, monkeypatch):
         super().__init__()
@@ -36,17 +37,26 @@ class Pair(ExitStack):
         service = {"protocol": "tcp", "listen": "192.0.2.1:80", "backends": [f"127.0.0.1:{backend.getsockname()[1]}"]}
         (directory / "services.yaml").write_text(json.dumps({"services": {"web": service}}))
         self.runners = {}
+        self.connections = 200
         self.second_works = True
         self.callback(lambda: [self.stop(name) for name in list(self.runners)])
 
     def start(self, name, endpoints=None):
+        packets = Meter()
+
         def read():
-            works = self.second_works or name == "lb1"
-            return {"web": Traffic(*[40 * (works and self.is_evacuated == (name == "lb2"))] * 4)}
+            events = WORKS if self.second_works or name == "lb1" else REJECTED
+            for connection in range(self.connections if self.is_evacuated == (name == "lb2") else 0):
+                packets.record(connection, TCP, events, time.monotonic())
+            return dict.fromkeys(("web", "shop"), packets.read(time.monotonic()))
+
+        def start(*_):
+            nonlocal packets
+            packets = Meter()
 
         self._monkeypatch.setattr(socket, "gethostname", lambda: name)
         (self.directory / name).mkdir(exist_ok=True)
-        meter = SimpleNamespace(start=lambda *_: None, stop=lambda: None, read=read)
+        meter = SimpleNamespace(start=start, stop=lambda: None, hold=lambda _: None, read=read)
         options = BalancerOptions(
             self.directory / "services.yaml", CONNTRACK_AGENT, name, self.directory / name, 0.1, meter=meter
         )
@@ -55,6 +65,14 @@ class Pair(ExitStack):
         )
         runner.start()
         wait_until(lambda: runner.is_started, f"{name} has started")
+
+    def count_report_parts(self):
+        entries = self.client.flows.list(zone=SESSION_ZONE)
+        return sum(entry.record.original.source_port == StatusKind.REPORT for entry in entries)
+
+    def rename_service(self):
+        path = self.directory / "services.yaml"
+        path.write_text(path.read_text().replace('"web"', '"shop"'))
 
     def stop(self, name):
         asyncio.run(self.runners.pop(name).stop())
@@ -66,7 +84,6 @@ class Pair(ExitStack):
 
 @pytest.fixture
 def pair(tmp_path, cli, monkeypatch):
-    monkeypatch.setattr(evacuation, "WINDOW_S", 0.3)
     with Cluster(tmp_path / "cluster", nodes=1) as cluster:
         cluster.start()
         cluster.wait_leader()
@@ -83,19 +100,22 @@ def test_commands_undo_verify_and_keep_an_evacuation(pair, cli):
     pair.second_works = False
     undone = cli("failover", "evacuate", "lb1")
     assert undone.status == EXIT_CONDITION
-    assert "0 of 40 active connections of web got a response" in undone.err
+    assert "in web, 0 of 200 connections continue (200 reset)" in undone.err
+    assert "has broken 200 connections" in cli("failover", "status").text
     assert not pair.is_evacuated
 
     pair.second_works = True
     moved = cli("failover", "evacuate", "lb1", "--reason", "new kernel")
     assert moved.status == 0
-    assert moved.text.endswith("40 of 40 active connections continue\nlb1 carries nothing, and can be stopped\n")
+    assert moved.text.endswith("200 of 200 connections continue\nlb1 carries nothing, and can be stopped\n")
     assert "ago: new kernel" in cli("failover", "status").text
 
     pair.client.cluster.report_agent(AgentView("conntrack", "lb1", ready=False, problem="in repair", instance=1))
     pair.client.cluster.report_agent(AgentView("conntrack", "lb2", ready=False, problem="is broken", instance=2))
     wait_until(lambda: "is broken" in (text := cli("status").text) and "in repair" not in text, "only lb2 has an alert")
     wait_until(lambda: "evacuate lb1: moved to lb2" in cli("events").text, "the result is an event")
+
+    wait_until(lambda: pair.count_report_parts() == 2, "the parts of the measurements are deleted")
 
     pair.stop("lb1")
     with refused_endpoint() as endpoint:
@@ -104,6 +124,25 @@ def test_commands_undo_verify_and_keep_an_evacuation(pair, cli):
         pair.stop("lb1")
     pair.start("lb1")
     assert json.loads(cli("-o", "json", "failover", "return", "lb1").text)["outcome"] == "moved"
+    assert not pair.is_evacuated
+
+
+def test_evacuation_outlasts_the_renaming_of_its_service_and_covers_a_new_host(pair, cli):
+    assert cli("failover", "evacuate", "lb1").status == 0
+    pair.stop("lb1")
+    pair.rename_service()
+    pair.start("lb1")
+    assert pair.is_evacuated
+    wait_until(
+        lambda: "lb1 was evacuated" in cli("failover", "status", "--service=shop").text, "the new service has the state"
+    )
+    assert pair.is_evacuated
+
+    pair.stop("lb1")
+    (pair.directory / "lb1/evacuated.json").unlink()
+    pair.start("lb1")
+    wait_until(lambda: pair.is_evacuated, "a host without the saved state is evacuated")
+    assert cli("failover", "return", "lb1", "--force").status == 0
     assert not pair.is_evacuated
 
 

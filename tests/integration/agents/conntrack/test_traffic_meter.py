@@ -1,14 +1,19 @@
 """Tests the gateway's traffic meter with the real kernel, on the loopback interface of a namespace."""
 
 import socket
-from contextlib import ExitStack
+import struct
+from contextlib import ExitStack, suppress
 
 import pytest
 
+from rocinante.agents.balancer.data_plane import DataPlaneError
+from rocinante.agents.conntrack.entry import OFFLOAD, ConntrackEntry
+from rocinante.agents.gateway.entry_filter import FilteredTable
+from rocinante.agents.gateway.meter_rules import TABLE_NAME
 from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.return_rules import ReturnPaths
-from rocinante.agents.gateway.traffic_meter import TABLE_NAME, NftablesTrafficMeter
-from rocinante.backends.evacuation.traffic import Traffic
+from rocinante.agents.gateway.traffic_meter import NftablesTrafficMeter
+from rocinante.backends.evacuation.window import ConnectionKind, Event, decode_sightings
 from rocinante.tools.netns.network import NamespaceNetwork
 from tests.support.gateway_plans import plan_service
 from tests.support.namespaces import enter_namespace
@@ -16,83 +21,163 @@ from tests.support.polling import wait_until
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, requires("ip", "nft")]
+ADDRESS = "127.0.0.2", 80
 PLAN = {
     "db": plan_service("tcp", ["127.0.0.2:80", "[::1]:80"], {"10.0.0.1:80": 1}),
     "dns": plan_service("udp", ["127.0.0.2:80"], {"10.0.0.1:80": 1}),
 }
 RETURN_ADDRESS = "127.0.0.9"
-ONE_LASTING = Traffic(1, 1, 1, 1, lasting_requests=1, lasting_responses=1, lasting_received=1, lasting_delivered=1)
+ALL = {"db": 1, "dns": 1}
+
+
+class Host(ExitStack):
+    def __init__(self):
+        super().__init__()
+        self.namespace = self.enter_context(NamespaceNetwork()).add_host("gateway")
+        self.enter_context(enter_namespace(self.namespace))
+        self.callback((table := NftablesTable()).close)
+        self.meter = NftablesTrafficMeter(
+            table, lambda: ReturnPaths(others=frozenset([socket.inet_aton(RETURN_ADDRESS)]))
+        )
+        self.callback(self.meter.close)
+
+    def connect(self, address=ADDRESS, family=socket.AF_INET):
+        with socket.create_server(address, family=family) as listener:
+            return self.enter_context(socket.create_connection(address)), self.enter_context(listener.accept()[0])
+
+    def add_rule(self, rule):
+        self.namespace.run("nft", f"table inet fault {{ chain a {{ type filter hook input priority 0; {rule}; }}; }}")
+
+    def read_events(self):
+        """Returns the events of the only connection."""
+        (sighting,) = decode_sightings(self.meter.read()["db"].sightings)
+        return sighting.ages_s.keys()
+
+    def wait_for(self, event):
+        wait_until(lambda: event in self.read_events(), lambda: f"{event!r} in {self.read_events()}", poll_s=0.05)
 
 
 @pytest.fixture
-def stack():
-    with ExitStack() as stack:
-        stack.host = stack.enter_context(NamespaceNetwork()).add_host("gateway")
-        stack.enter_context(enter_namespace(stack.host))
-        stack.callback((table := NftablesTable()).close)
-        stack.meter = NftablesTrafficMeter(
-            table, lambda: ReturnPaths(others=frozenset([socket.inet_aton(RETURN_ADDRESS)]))
-        )
-        yield stack
+def host():
+    with Host() as host:
+        yield host
 
 
-def wait_for(stack, service, act, condition):
-    """Repeats an action until a window shows the expected traffic."""
-    wait_until(lambda: act() or condition(stack.meter.read()[service]), lambda: str(stack.meter.read()), poll_s=0.05)
+def send(sender, receiver):
+    sender.send(b".")
+    receiver.recv(1)
 
 
-@pytest.mark.parametrize(("host", "family"), [("127.0.0.2", socket.AF_INET), ("::1", socket.AF_INET6)])
-def test_retransmissions_are_no_progress(stack, host, family):
-    listener = stack.enter_context(socket.create_server((host, 80), family=family))
-    stack.meter.start(PLAN, {"db": 1, "dns": 1})
-    pairs = []
-
-    def connect():
-        pairs.append(
-            (stack.enter_context(socket.create_connection((host, 80))), stack.enter_context(listener.accept()[0]))
-        )
-
-    def exchange():
-        for sender, receiver in pairs[0], pairs[0][::-1]:
-            sender.send(b".")
-            receiver.recv(1)
-
-    wait_for(stack, "db", connect, lambda traffic: traffic.established and traffic.lasting == Traffic())
-    wait_for(stack, "db", exchange, lambda traffic: traffic == ONE_LASTING)
-    stack.host.run("nft", "table inet fault { chain a { type filter hook input priority 0; tcp sport 80 drop; }; }")
-    wait_for(stack, "db", lambda: pairs[0][0].sendall(b"."), lambda traffic: traffic[:3] == (1, 1, 0))
-    wait_for(stack, "db", lambda: None, lambda traffic: traffic.stalled == 1)
-    stack.meter.stop()
-    assert TABLE_NAME not in stack.host.run("nft", "list", "tables")
+@pytest.mark.parametrize(("address", "family"), [(ADDRESS, socket.AF_INET), (("::1", 80), socket.AF_INET6)])
+def test_both_directions_are_one_connection(host, address, family):
+    host.meter.start(PLAN, ALL)
+    client, server = host.connect(address, family)
+    send(client, server)
+    host.wait_for(Event.PROGRESS)
+    window = host.meter.read()["db"]
+    (sighting,) = decode_sightings(window.sightings)
+    assert sighting.kind == (ConnectionKind.IPV6 if family == socket.AF_INET6 else 0)
+    assert sighting.ages_s.keys() == {*Event} - {
+        *(Event.CLIENT_RETRANSMISSION, Event.BACKEND_RETRANSMISSION, Event.CLOSE, Event.REJECTION)
+    }
+    assert (window.requests, window.responses) == (1, 1)
+    host.namespace.run("nft", "list", "ruleset")
+    host.meter.stop()
+    assert TABLE_NAME not in host.namespace.run("nft", "list", "tables")
 
 
-def test_both_directions_have_the_same_sample(stack):
-    server, *clients = (stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in range(401))
-    server.bind(("127.0.0.2", 80))
-    stack.meter.start(PLAN, {"db": 1, "dns": 4})
-
-    def exchange():
-        for client in clients:
-            client.sendto(b".", ("127.0.0.2", 80))
-            server.sendto(*server.recvfrom(1))
-        clients[0].sendto(b".", (RETURN_ADDRESS, 9))
-
-    wait_for(
-        stack, "dns", exchange, lambda traffic: 50 < traffic.requests == traffic.responses == traffic.received < 150
-    )
-    wait_for(stack, "db", exchange, lambda traffic: traffic == Traffic(routed=1))
+@pytest.mark.parametrize("is_upload", [False, True])
+def test_slow_one_way_stream_makes_progress(host, is_upload):
+    ends = host.connect()[:: 1 if is_upload else -1]
+    host.meter.start(PLAN, ALL)
+    send(*ends)
+    host.wait_for(Event.BACKEND_ACK if is_upload else Event.CLIENT_ACK)
+    assert Event.PROGRESS not in host.read_events()
+    wait_until(lambda: not host.meter.read()["db"].sightings, "the stream has paused for longer than a report lasts")
+    send(*ends)
+    host.wait_for(Event.PROGRESS)
 
 
-def test_udp_flow_is_lasting_from_its_second_window(stack):
-    server, *clients = (stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in range(21))
-    server.bind(("127.0.0.2", 80))
+@pytest.mark.parametrize(
+    ("sender", "event"),
+    [(0, Event.CLIENT_RETRANSMISSION), (1, Event.BACKEND_RETRANSMISSION)],
+    ids=["client", "backend"],
+)
+def test_retransmissions_are_no_progress(host, sender, event):
+    ends = host.connect()
+    host.meter.start(PLAN, ALL)
+    host.add_rule("meta l4proto tcp drop")
+    ends[sender].send(b".")
+    host.wait_for(event)
+    assert Event.PROGRESS not in host.read_events()
 
-    def run_two_windows():
-        stack.meter.start(PLAN, {"db": 1, "dns": 1})
-        for active in clients[:10], clients:
-            stack.meter.read()
-            for client in active:
-                client.sendto(b".", ("127.0.0.2", 80))
-                server.sendto(*server.recvfrom(1))
 
-    wait_for(stack, "dns", run_two_windows, lambda traffic: (traffic.received, traffic.lasting_received) == (20, 10))
+def test_abort_is_no_rejection(host):
+    client, _ = host.connect()
+    host.meter.start(PLAN, ALL)
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    client.close()
+    assert host.read_events() == {Event.CLOSE}
+
+
+def test_reset_in_response_to_a_segment_is_a_rejection(host):
+    client, _ = host.connect()
+    host.meter.start(PLAN, ALL)
+    host.add_rule("tcp dport 80 reject with tcp reset")
+    client.send(b".")
+    host.wait_for(Event.REJECTION)
+    assert Event.CLOSE not in host.read_events()
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_syn_is_held_until_an_older_connection_has_passed(host, is_released):
+    client, server = host.connect()
+    host.enter_context(socket.create_server(ADDRESS))
+    host.meter.start(PLAN, ALL)
+    host.meter.hold({"db"})
+    new = host.enter_context(socket.socket())
+    new.settimeout(0.2)
+    with pytest.raises(TimeoutError):
+        new.connect(ADDRESS)
+    if is_released:
+        host.meter.hold(set())
+    else:
+        send(client, server)
+        send(server, client)
+    new.settimeout(30)
+    assert new.send(b".") == 1
+
+
+def test_both_directions_have_the_same_sample(host):
+    server, *clients = (host.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in range(401))
+    server.bind(ADDRESS)
+    host.meter.start(PLAN, {"db": 1, "dns": 4})
+    for client in clients:
+        client.sendto(b".", ADDRESS)
+        server.sendto(*server.recvfrom(1))
+    sightings = list(decode_sightings(host.meter.read()["dns"].sightings))
+    assert 50 < len(sightings) < 150
+    assert {(item.kind, *item.ages_s) for item in sightings} == {(ConnectionKind.UDP, Event.REQUEST, Event.RESPONSE)}
+
+    def count_routed():
+        with suppress(OSError):
+            clients[0].sendto(b".", (RETURN_ADDRESS, 5000))
+        return host.meter.read()["db"].routed
+
+    wait_until(count_routed, "a packet for another gateway is counted", poll_s=0.05)
+
+
+def test_deleted_table_is_an_error_and_not_silence(host):
+    host.meter.start(PLAN, ALL)
+    host.namespace.run("nft", "flush", "ruleset")
+    with pytest.raises(DataPlaneError, match="has been deleted"):
+        host.meter.read()
+
+
+def test_offloaded_entry_is_reported_for_its_service(host, monkeypatch):
+    """The guest tests have a kernel with flowtables."""
+    entry = ConntrackEntry(destination=socket.inet_aton(ADDRESS[0]), destination_port=80, protocol=6, status=OFFLOAD)
+    host.meter.start(PLAN, ALL)
+    assert not any(window.is_offloaded for window in host.meter.read().values())
+    monkeypatch.setattr(FilteredTable, "list_entries", lambda *_, **__: iter([entry]))
+    assert [name for name, window in host.meter.read().items() if window.is_offloaded] == ["db"]

@@ -7,28 +7,41 @@ from rocinante.formats.evacuation import MoveAction
 from tests.sim import runner
 from tests.sim.conntrack.kernel.packet import TCP
 
+from .clients import Application
 from .faults import FaultInjector
-from .scenario import RoutedSimulation
+from .scenario import WARMUP_S, RoutedSimulation
 from .traffic import STEADY_S
 from .world import World
 
 _PAUSES_S: Final = (0.0, 0.3, 3.0, 12.0, 12.0, 20.0, 20.0, 30.0)
 """Times between two commands. After the shortest, they are concurrent."""
 _ACTION_INTERVALS_S: Final = (0.1, 1.0, 3.0, 8.0, 8.0, 25.0, 25.0, 45.0)
+_HEALTHY_SHARE: Final = 0.2
+"""Share of the runs without any fault."""
+_POOL_SIZE: Final = 4
 _QUIET_INTERVAL_S: Final = 5.0
 
 
 class EvacuationSimulation(RoutedSimulation):
-    """In half of the runs, every flow is either steady or idle, so that a move must notice the loss of a single one."""
+    """In a third of the runs, every flow is either steady or idle. Another third also has an `Application`."""
 
     fault_phases_s = (25.0, 45.0, 45.0, 60.0, 80.0)
     action_intervals_s = _ACTION_INTERVALS_S
 
     def _create_injector(self, world: World) -> FaultInjector:
-        self._is_steady = self.scheduler.random_float() < 0.5
+        kind = self.scheduler.random.choice(("steady", "mixed", "bursty"))
+        self._is_steady = kind == "steady"
+        self._application: Application | None = None
+        if kind == "bursty" and TCP in world.plan.protocols:
+            self.scheduler.schedule(WARMUP_S, None, "application", lambda: self._start_application(world))
         self._injector = FaultInjector(world, has_filters=True)
+        if self.scheduler.random_float() < _HEALTHY_SHARE:
+            self._injector.inject = lambda: None  # type: ignore[method-assign]
         self.scheduler.schedule(12.0, None, "operate", lambda: self._operate(world))
         return self._injector
+
+    def _start_application(self, world: World) -> None:
+        self._application = Application(world, _POOL_SIZE)
 
     def _open_flow(self, world: World) -> None:
         random = self.scheduler.random
@@ -59,6 +72,8 @@ class EvacuationSimulation(RoutedSimulation):
     def _check_recovery(self, world: World) -> None:
         while world.moves.is_running:
             world.run_for(1.0)
+        if self._application:
+            self._application.is_active = False
         for flow in world.traffic.flows:  # saves CPU time
             flow.interval_s = max(flow.interval_s, _QUIET_INTERVAL_S)
         super()._check_recovery(world)

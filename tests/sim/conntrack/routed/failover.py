@@ -163,7 +163,7 @@ class FailoverOracle:
                 return f"the {packets} of {flow} go to {gateway}, which lacks it"
         assert request is not None
         assert response is not None
-        if request.loses_requests or response.loses_responses:
+        if request.loses_requests or response.loses_responses or flow.is_rejected_between(request, response):
             return f"a filter drops the packets of {flow}"
         return "" if self._world.network.can_reach(request, server) else f"{request} cannot reach the backend of {flow}"
 

@@ -16,9 +16,9 @@ from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
 from rocinante.agents.gateway.buckets import BUCKETS, assign_buckets
 from rocinante.agents.gateway.constants import RETURN_PORTS, STALL_SAMPLE_S
 from rocinante.agents.gateway.entry_filter import EntryFilter
+from rocinante.agents.gateway.meter_rules import TABLE_NAME as METER_TABLE_NAME
 from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.agents.gateway.tcp_reset import REPEATED_PROBE_ACKS
-from rocinante.agents.gateway.traffic_meter import TABLE_NAME as METER_TABLE_NAME
 from rocinante.backends.flow_planner import Plan
 from rocinante.flows import Backend
 from tests.sim.conntrack.kernel.packet import ACK, FIN, RST, SYN, TCP, UDP, ConntrackTuple, Packet
@@ -84,14 +84,14 @@ class BalancingKernel(KernelModel):
 
     def receive(self, packet: Packet) -> Packet | None:
         """Returns the translated packet, or a reset for its sender, or None."""
-        result = self._apply_rules(packet)
-        for direction, item in ("requests", packet), ("responses", result):
+        result = None if self.meter and self.meter.drops(packet) else self._apply_rules(packet)
+        for item in packet, result:
             if item and (item.destination if item is packet else item.source) == SERVICE_ADDRESS:
                 if not item.flags & RST:
                     self.busy_since = self.busy_since if self.now() < self.packet_at + 0.9 else self.now()
                     self.packet_at = self.now()
                 if self.meter:
-                    self.meter.record(direction, item)
+                    self.meter.record(item, is_request=item is packet)
         return result
 
     def _apply_rules(self, packet: Packet) -> Packet | None:
@@ -155,8 +155,11 @@ class FakeNftables:
         return is_replaced
 
     def run_script(self, script: str) -> None:
-        """Creates or deletes the meter's table."""
-        self._kernel.meter = MeterTable(self._kernel.now) if "chain" in script else None
+        """Creates, changes or deletes the meter's table."""
+        if not script.startswith("flush set"):
+            self._kernel.meter = MeterTable(self._kernel.now) if "chain" in script else None
+        elif self._kernel.meter:
+            self._kernel.meter.hold(script)
 
     def has_table(self, name: str) -> bool:
         return self._kernel.meter is not None if name == METER_TABLE_NAME else self.exists()

@@ -15,6 +15,7 @@ from tests.sim.scheduler import SimulationFailure
 
 from .runtime import set_move_polling
 from .traffic import STEADY_S, Flow
+from .verdicts import check_verdict
 
 if TYPE_CHECKING:
     from .host import RoutedGateway
@@ -47,7 +48,11 @@ class Move:
     started_at: float
     working: list[Flow]
     """The flows that it must not harm."""
+    steady: list[Flow]
+    """Those of them that are active all the time."""
     ended_at: float = inf
+    legs_at: list[float] = field(default_factory=list)
+    """The times at which it began to withdraw or return."""
     stored: set[bool] = field(default_factory=set)
     """The states that it has stored. True is an evacuation."""
 
@@ -109,7 +114,9 @@ class Moves:
             self._scheduler.count("moves rejected")
             self._scheduler.record_trace(f"{datacenter} rejects {action} {place}: {error.message}")
             return None
-        move = Move(run, datacenter, force, outlasts_cluster, now, self._world.failover.list_working())
+        working = self._world.failover.list_working()
+        steady = [flow for flow in working if flow.interval_s == STEADY_S]
+        move = Move(run, datacenter, force, outlasts_cluster, now, working, steady)
         self._moves.append(move)
         self._scheduler.record_trace(f"{datacenter} begins {move}")
         set_move_polling(min(_POLLING_S, self._world.plan.polling_s))
@@ -130,6 +137,7 @@ class Moves:
         records = move.run.step(cluster.read_facts(), now, cluster.now_ms())
         if move.result.phase is not before.phase:
             self._scheduler.record_trace(f"{move} is {move.result.phase}: {move.result.message!r}")
+            move.legs_at += [now] * (move.result.phase in _PROVISIONAL)
             if before.phase is MovePhase.WITHDRAWING and move.result.message.startswith("moved"):
                 self._check_quiet(move)
         if records and cluster.up:
@@ -173,22 +181,25 @@ class Moves:
     def _check_result(self, move: Move) -> None:
         world, result = self._world, move.result
         has_failed = result.outcome in (MoveOutcome.UNDONE, MoveOutcome.REFUSED)
-        if has_failed and move.stored and result.action is not MoveAction.DRILL:
+        is_drill = result.action is MoveAction.DRILL
+        if move.stored and (
+            not result.has_interrupted and result.phase is MovePhase.FINISHED if is_drill else has_failed
+        ):
             raise SimulationFailure(f"evacuation: {move} is {result.outcome}, but has changed the stored state")
         others = (item for item in self._moves if item is not move and item.ended_at > move.started_at - LEASE_S)
         if world.changed_at > move.started_at or any(item.result.outcome is not MoveOutcome.REFUSED for item in others):
             return
+        check_verdict(world, move)
         flows = [flow for flow in move.working if not (flow.is_closed_by_client or world.invariants.is_cut(flow))]
         if has_failed:
             self._scheduler.count("failed moves checked")
             for flow in flows:
-                if flow.protocol == TCP and not flow.is_open:
+                if flow.protocol == TCP and not flow.is_open and flow.rejected_at == inf:
                     raise SimulationFailure(f"evacuation: {move} is {result.outcome}, but has ended {flow}")
         elif result.outcome is MoveOutcome.MOVED and result.action is MoveAction.EVACUATE:
             self._scheduler.count("evacuations checked")
             if move.is_forced or world.has_filter:  # only a flow's own packets can then show that it is harmed
-                is_steady = all(not STEADY_S < flow.interval_s < 100 for flow in world.traffic.list_open())
-                flows = [flow for flow in flows if is_steady and flow.interval_s == STEADY_S and flow.protocol == TCP]
+                flows = [flow for flow in flows if flow in move.steady and flow.protocol == TCP]
             flows = [flow for flow in flows if flow.protocol == TCP or flow.answered_at > move.started_at]
             if problem := world.failover.find_harm(self._list_hosts(result.place), flows):
                 raise SimulationFailure(f"evacuation: {move} has moved, but without those hosts {problem}")

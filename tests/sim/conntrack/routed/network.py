@@ -31,6 +31,9 @@ class Datacenter:
     status: StatusCluster
     services: dict[str, ServiceConfig] = field(default_factory=dict)
     servers: list[Server] = field(default_factory=list)
+    rejects_requests: bool = False
+    rejects_responses: bool = False
+    """Whether its uplink responds with a reset to the segments of a connection whose SYN it has not seen."""
 
     def __repr__(self) -> str:
         return self.name

@@ -175,6 +175,9 @@ class FakeServiceClient:
     def put(self, records: Iterable[FlowRecord], ttl: float, timeout_s: float) -> None:
         self.connect().put_records(records, ttl)
 
+    def delete(self, flows: Iterable[FlowTuple], timeout_s: float) -> None:
+        self.connect().delete(tuple(flow.key() for flow in flows))
+
     def links(self, timeout_s: float) -> list[LinkView]:
         return self.connect().list_links()
 

@@ -1,17 +1,28 @@
 """Scripted evacuations in the two datacenters of the manual."""
 
 from dataclasses import replace
+from math import inf
 
 import pytest
 
 from rocinante.formats.evacuation import MoveAction, MoveOutcome, MovePhase
 from tests.sim.conntrack.kernel.packet import TCP
 
+from .clients import Application
 from .invariants import STALE_S
 from .plan import Layout, Plan
 from .scripted import TWO_GATEWAYS, list_broken, open_flows, start
 from .traffic import STEADY_S
-from .world import FILTERS, Fault
+from .world import FILTERS, REJECTIONS, Fault
+
+OUTCOMES = {
+    Fault.REQUEST_REJECTION: (MoveOutcome.NOT_VERIFIED, False),
+    Fault.RESPONSE_REJECTION: (MoveOutcome.UNDONE, True),
+    Fault.ROUTE_FILTER: (MoveOutcome.UNDONE, False),
+    Fault.RESPONSE_FILTER: (MoveOutcome.UNDONE, True),
+    Fault.FORWARDING_FILTER: (MoveOutcome.UNDONE, True),
+}
+"""With whether the gateways have evidence of an interruption."""
 
 
 def evacuate(world, place="dc1"):
@@ -76,9 +87,34 @@ def test_evacuation_into_a_filter_is_undone(fault):
         flows = open_flows(world, 3, STEADY_S)
         world.begin(fault, world.gateways[1] if fault is Fault.FORWARDING_FILTER else world.datacenters[1])
         result = evacuate(world)
-        assert result.outcome is MoveOutcome.UNDONE
-        assert result.has_interrupted == (fault is not Fault.ROUTE_FILTER)
-        assert not list_broken(world, flows)
+        assert (result.outcome, result.has_interrupted) == OUTCOMES[fault]
+        broken = list_broken(world, flows)
+        assert len(broken) == (len(flows) if fault in REJECTIONS else 0)
+        assert result.broken_connections == len(broken) * result.has_interrupted
+
+
+def test_reconnecting_pool_does_not_verify_the_move_that_has_reset_it():
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        pool = Application(world, 8).pool
+        world.run_for(5)
+        world.begin(Fault.REQUEST_REJECTION, world.datacenters[1])
+        result = world.moves.complete(world.datacenters[0], MoveAction.DRILL, "dc1").result
+        assert not any(flow.is_open for flow in pool if flow.rejected_at < inf)
+        assert result.outcome is MoveOutcome.NOT_VERIFIED
+        assert "0 of " in result.message
+
+
+def test_connections_that_begin_during_a_move_survive_its_undoing():
+    """Each uplink admits only the connections that have begun there."""
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        (old,), other = open_flows(world, 1, STEADY_S), world.gateways[1]
+        world.begin(Fault.REQUEST_REJECTION, *world.datacenters)
+        move = world.moves.begin(world.datacenters[0], MoveAction.EVACUATE, "dc1")
+        world.scheduler.run_until(world.scheduler.now + 15, lambda: old.find_request_gateway() is other)
+        new = open_flows(world, 3, STEADY_S)
+        world.scheduler.run_until(world.scheduler.now + 60, lambda: move.run.has_ended)
+        assert not move.result.has_succeeded
+        assert not list_broken(world, new)
 
 
 @pytest.mark.parametrize("host", [0, 1])

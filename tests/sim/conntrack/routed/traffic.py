@@ -1,5 +1,6 @@
 """The clients' flows, their endpoints, and the way of each packet through a gateway."""
 
+from collections.abc import Callable
 from enum import Enum
 from functools import partial
 from math import inf
@@ -18,7 +19,7 @@ from .firewall import SERVICE_ADDRESS, SERVICE_PORT, build_reset
 
 if TYPE_CHECKING:
     from .host import RoutedGateway
-    from .network import Server
+    from .network import Datacenter, Server
     from .world import World
 
 CLIENTS: Final = tuple(bytes((203, 0, 113, number)) for number in range(100, 108))
@@ -76,6 +77,13 @@ class Flow:
         self.state = FlowState.CONNECTING if protocol == TCP else FlowState.OPEN
         self.answered_at = self.ended_at = -1.0
         self.is_closed_by_client = False
+        self.started_at = scheduler.now
+        self.rejected_at = inf
+        """The first time at which an uplink responded to one of its segments with a reset."""
+        self.hung_at = -inf
+        """The last time at which one end sent a segment for at least the third time."""
+        self._uplinks: set[Datacenter] = set()
+        """Those that have seen its SYN."""
         self._hash = scheduler.random.getrandbits(16)
 
     def __repr__(self) -> str:
@@ -146,6 +154,8 @@ class Flow:
         if endpoint.unacked is packet and not endpoint.reset and self.state is not FlowState.ABANDONED:
             if endpoint is self.client and timeout_s == RETRANSMIT_S:
                 self.unacked_since = self._scheduler.now
+            if timeout_s > 2 * RETRANSMIT_S:
+                self.hung_at = self._scheduler.now
             self._send(
                 endpoint, packet._replace(acknowledged=endpoint.expected_sequence) if packet.flags & ACK else packet
             )
@@ -156,6 +166,11 @@ class Flow:
         network = self._world.network
         if sender is self.client:
             gateway = self.find_request_gateway()
+            if gateway and packet.flags == SYN:
+                self._uplinks.add(gateway.datacenter)
+            if gateway and gateway.datacenter.rejects_requests and self._is_unknown_in(gateway.datacenter):
+                self._reject(packet, self._receive_at_client)
+                return
         else:
             gateway = self.find_response_gateway(Mapping(network.servers[sender.address], *sender.peer))
         result = gateway.kernel.receive(packet) if gateway else None
@@ -169,10 +184,25 @@ class Flow:
         if result is None:
             return
         if (server := network.servers.get(result.destination)) is None:
-            if gateway.can_send and not gateway.loses_responses:
+            if gateway.can_send and gateway.datacenter.rejects_responses and self._is_unknown_in(gateway.datacenter):
+                self._reject(result, partial(self._send, self.client))
+            elif gateway.can_send and not gateway.loses_responses:
                 self._scheduler.schedule(_LATENCY_S, None, "packet", lambda: self._receive_at_client(result))
         elif network.can_reach(gateway, server) and not gateway.loses_requests:
             self._scheduler.schedule(_LATENCY_S, None, "packet", lambda: self._receive_at_backend(server, result))
+
+    def is_rejected_between(self, request: RoutedGateway, response: RoutedGateway) -> bool:
+        uplinks = [request.datacenter] * request.datacenter.rejects_requests
+        uplinks += [response.datacenter] * response.datacenter.rejects_responses
+        return any(map(self._is_unknown_in, uplinks))
+
+    def _is_unknown_in(self, datacenter: Datacenter) -> bool:
+        return self.protocol == TCP and datacenter not in self._uplinks
+
+    def _reject(self, packet: Packet, deliver: Callable[[Packet], None]) -> None:
+        if not packet.flags & RST:
+            self.rejected_at = min(self.rejected_at, self._scheduler.now)
+            self._scheduler.schedule(_LATENCY_S, None, "reject", lambda: deliver(build_reset(packet)))
 
     def _receive_at_client(self, packet: Packet) -> None:
         if self.protocol != TCP:

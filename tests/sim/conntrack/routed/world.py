@@ -61,11 +61,14 @@ class Fault(Enum):
     NOT_LISTENING = "the backends on {} refuse new flows"
     FULL = "the backends on {} are at their connection limit"
     ROUTE_FILTER = "the provider ignores the routes of {}"
+    REQUEST_REJECTION = "the uplink of {} resets the clients of connections that have begun elsewhere"
+    RESPONSE_REJECTION = "the uplink of {} resets the backends of connections that have begun elsewhere"
     RESPONSE_FILTER = "a filter drops the responses from {} to the clients"
     FORWARDING_FILTER = "a filter drops the clients' packets from {} to the backends"
 
 
-FILTERS: Final = Fault.ROUTE_FILTER, Fault.RESPONSE_FILTER, Fault.FORWARDING_FILTER
+REJECTIONS: Final = Fault.REQUEST_REJECTION, Fault.RESPONSE_REJECTION
+FILTERS: Final = *REJECTIONS, Fault.ROUTE_FILTER, Fault.RESPONSE_FILTER, Fault.FORWARDING_FILTER
 """The faults that no report shows."""
 
 
@@ -180,6 +183,9 @@ class World:
             pair for pair in pairs if self.has(Fault.WAN, pair) or any(self.has(Fault.SITE, end) for end in pair)
         }
         for datacenter in self.datacenters:
+            datacenter.rejects_requests, datacenter.rejects_responses = (
+                self.has(item, datacenter) for item in REJECTIONS
+            )
             is_up = not (self.has(Fault.CLUSTER, datacenter) or self.has(Fault.SITE, datacenter))
             for cluster in datacenter.flows, datacenter.status:
                 if cluster.up != is_up:

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 from rocinante.agents.balancer.metrics import BalancingMetrics
 from rocinante.agents.ipvs import traffic_meter
 from rocinante.agents.ipvs.kernel_state import IpvsKernel
+from rocinante.backends.evacuation.window import TrafficWindow
 from tests.support import serving_hosts
 
 COUNTERS = """\
@@ -74,4 +75,4 @@ def test_director_measures_the_packet_rate_of_all_cpus(tmp_path, monkeypatch):
     meter = traffic_meter.IpvsTrafficMeter(IpvsKernel(tmp_path))
     meter.start({}, {"web": 1})
     path.write_text(COUNTERS.format(1300, 700))
-    assert meter.read()["web"][:3] == (300, 200, 300)
+    assert meter.read()["web"] == TrafficWindow(2000, 1, requests=300, responses=200)

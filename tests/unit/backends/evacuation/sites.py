@@ -1,10 +1,11 @@
 """Three gateways that follow moves as the agents do, a node that runs them, and traffic that a test can break."""
 
+from collections import defaultdict
 from itertools import count
 
 from rocinante.backends.evacuation.follower import MoveFollower
 from rocinante.backends.evacuation.run import MoveRun
-from rocinante.backends.evacuation.traffic import Traffic, TrafficWindow
+from rocinante.backends.evacuation.window import Event, TrafficWindow
 from rocinante.backends.readiness import Readiness
 from rocinante.backends.records import CONNTRACK_AGENT
 from rocinante.backends.view import ServiceView
@@ -12,15 +13,12 @@ from rocinante.backends.votes import BackendEntry, Vote
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.formats.evacuation import MoveAction, MoveRequest, TrafficMove
 from rocinante.formats.failover import BalancerState
+from tests.unit.backends.evacuation.packets import TCP, WORKS, Meter
 from tests.unit.server.monitoring.status_records import A, B, StatusNode
 
 DATACENTERS = {1: "dc1", 2: "dc1", 3: "dc2"}
 READY = Readiness(BalancerState.ACTIVE, is_replicated=True, has_bgp_session=True)
 STEP_S = 0.5
-
-
-def make_working(connections):
-    return Traffic(connections, connections, connections, connections)
 
 
 class Sites(StatusNode):
@@ -29,13 +27,18 @@ class Sites(StatusNode):
     def __init__(self):
         super().__init__()
         self.link_views = [LinkView("dc2", "dc2", LinkState.LIVE, out_state=LinkState.LIVE)]
-        self.followers = {number: MoveFollower(f"lb{number}", ()) for number in DATACENTERS}
+        self.followers = {number: MoveFollower(f"lb{number}", {}) for number in DATACENTERS}
         self.readiness = dict.fromkeys(DATACENTERS, READY)
-        self.carriers = dict.fromkeys(DATACENTERS, make_working)
-        """Returns what a gateway measures for a number of connections."""
-        self.connections = 100
+        self.carriers = dict.fromkeys(DATACENTERS, WORKS)
+        """The packets that a gateway sees of each connection that is routed to it."""
+        self.connections = 10
+        self.changes = {number: {} for number in DATACENTERS}
+        """The fields of a gateway's windows that differ from its measurement."""
+        self.kind = CONNTRACK_AGENT
+        self._meters = defaultdict(Meter)
+        self._windows = {}
+        self._rejected = set()
         self.services = {"web": self.carriers}
-        self.fixed_samplings = {}
         self.stuck = set()
         """The gateways whose traffic does not move."""
         self.cut_off = set()
@@ -75,12 +78,12 @@ class Sites(StatusNode):
                     self.put(records)
             shares = self._route()  # a measurement lags behind the routes
             for number in DATACENTERS:
-                self._run_agent(number, shares.get(number, 0))
+                self._run_agent(number, shares.get(number, ()))
 
     def _route(self):
         attracting = [number for number in DATACENTERS if number in self.stuck or number not in self.evacuated]
         chosen = [number for number in attracting if number < 3] or attracting or [1, 2]
-        return dict.fromkeys(chosen, 1 / len(chosen))
+        return {number: range(index, self.connections, len(chosen)) for index, number in enumerate(chosen)}
 
     def _run_agent(self, number, share):
         follower = self.followers[number]
@@ -95,17 +98,22 @@ class Sites(StatusNode):
         for service, carriers in self.services.items():
             self._report(number, service, share, carriers[number])
 
-    def _report(self, number, service, share, carry):
+    def _report(self, number, service, share, events):
         follower = self.followers[number]
         readiness = self.readiness[number]._replace(is_evacuated=follower.is_evacuated)
         if (move := follower.move) and (sampling := follower.samplings.get(service)):
-            sampling = self.fixed_samplings.get(number, sampling)
-            window = TrafficWindow(int(self.now_s), sampling, carry(share * self.connections / sampling))
+            key = number, service, move.id, sampling
+            for name in set(share[::sampling]) - self._rejected if events else ():
+                self._meters[key].record(name, TCP, events, self.now_s)
+                self._rejected |= {name} if Event.REJECTION in events else set()
+            if self.now_s % 1 == 0:
+                self._windows[key] = self._meters[key].read(self.now_s, sampling)._replace(**self.changes[number])
+            window = self._windows.get(key, TrafficWindow())
             readiness = readiness._replace(move_id=move.id, move_phase=move.phase, window=window, sync_delay_ms=0)
         flows = self.connections
-        entry = BackendEntry(Vote.UP, is_guest=number == 3, flows=flows, carried_flows=round(share * flows))
+        entry = BackendEntry(Vote.UP, is_guest=number == 3, flows=flows, carried_flows=len(share))
         entries = {A: entry} | ({B: BackendEntry(Vote.UP)} if number == 3 else {})
-        self.report(number, entries, DATACENTERS[number], service=service, kind=CONNTRACK_AGENT, readiness=readiness)
+        self.report(number, entries, DATACENTERS[number], service=service, kind=self.kind, readiness=readiness)
 
     def check(self):
         return self.directory.check_failover(None)

@@ -34,11 +34,11 @@ def show(follower, now_s, phase, **fields):
 
 
 def test_move_is_followed_only_from_its_beginning():
-    assert not show(MoveFollower("lb1", ()), 0, MovePhase.WITHDRAWING)
+    assert not show(MoveFollower("lb1", {}), 0, MovePhase.WITHDRAWING)
 
 
 def test_expired_move_is_never_resumed():
-    follower = MoveFollower("lb1", ())
+    follower = MoveFollower("lb1", {})
     show(follower, 0, MovePhase.PREPARING)
     assert show(follower, 1, MovePhase.WITHDRAWING)
     assert not show(follower, 1 + LEASE_S, MovePhase.WITHDRAWING)
@@ -46,17 +46,20 @@ def test_expired_move_is_never_resumed():
     assert not show(follower, 8, MovePhase.WITHDRAWING)
 
 
-def test_saved_evacuation_lasts_until_all_services_have_loaded():
-    follower = MoveFollower("lb1", ["dc1"])
-    follower.update({"web": make_view(), "db": ServiceView()}, 0)
+@pytest.mark.parametrize("view", [ServiceView(), make_view()], ids=["not-loaded", "renamed"])
+def test_evacuation_ends_only_with_a_later_return(view):
+    follower = MoveFollower("lb1", {"dc1": 3})
+    follower.update({"web": view}, 0)
     assert follower.is_evacuated
-    follower.update({"web": make_view(), "db": make_view()}, 0)
+    follower.update({"web": make_view(RETURNED)}, 0)
+    assert follower.is_evacuated
+    follower.update({"web": make_view(RETURNED._replace(move=replace(RETURNED.move, updated_ms=4)))}, 0)
     assert not follower.is_evacuated
 
 
 @pytest.mark.parametrize(("other", "is_evacuated"), [((), True), ((RETURNED,), False)])
 def test_newest_state_of_any_service_applies(other, is_evacuated):
-    follower = MoveFollower("lb1", ())
+    follower = MoveFollower("lb1", {})
     follower.update({"db": make_view(*other), "web": make_view(EVACUATED)}, 0)
     assert follower.is_evacuated is is_evacuated
 
@@ -65,9 +68,11 @@ def test_largest_record_fits_and_is_no_state_of_a_backend():
     name, time_ms = "x" * 64, 2**48 - 2**40
     move = TrafficMove(
         "1" * 32, MoveAction.EVACUATE, name, MovePhase.WITHDRAWING, MoveOutcome.NOT_VERIFIED, True, True, "é" * 2000,
-        name, name, time_ms, time_ms,
+        name, name, time_ms, time_ms, 2**32,
     )  # fmt: skip
-    data = encode_move_record("web", MoveRecord(RecordRole.VERIFICATION, move, 2**20)).application_data
+    data = encode_move_record(
+        "web", MoveRecord(RecordRole.VERIFICATION, move, 2**20, MovePhase.WITHDRAWING)
+    ).application_data
     assert len(data) <= FLOW_APPLICATION_DATA_BYTES_MAX
     assert decode_move_record(data).move.message == "é" * (TEXT_BYTES_MAX // 2) + "..."
     assert decode_intent(data) is None

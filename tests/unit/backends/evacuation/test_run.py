@@ -3,18 +3,16 @@
 import pytest
 
 from rocinante.backends.evacuation.records import LEASE_S
-from rocinante.backends.evacuation.traffic import Traffic
+from rocinante.backends.evacuation.window import Event
+from rocinante.backends.records import IPVS_AGENT
 from rocinante.errors import FailedPrecondition, NotFound, Reason
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.formats.evacuation import MoveOutcome, MovePhase
 from rocinante.formats.failover import BalancerState, FailoverOutcome
-from tests.unit.backends.evacuation.sites import READY, Sites, make_working
+from tests.unit.backends.evacuation.packets import DROPPED, REJECTED, UNANSWERED, UNDELIVERED, WORKS
+from tests.unit.backends.evacuation.sites import READY, Sites
 
 FAILED = READY._replace(state=BalancerState.FAILED, reason="forwarding is disabled")
-
-
-def drop_all(_connections):
-    return Traffic()
 
 
 @pytest.fixture
@@ -24,13 +22,12 @@ def sites():
 
 def test_verified_evacuation_is_stored_and_shown(sites):
     assert (
-        "100 connections are replicated"
-        in sites.directory.check_failover(None, ["dc1"]).services[0].scenarios[0].result
+        "10 connections are replicated" in sites.directory.check_failover(None, ["dc1"]).services[0].scenarios[0].result
     )
     move = sites.move("evacuate", "DC1", reason="power work", owner="ops")
     assert (move.outcome, move.has_succeeded) == (MoveOutcome.MOVED, True)
     assert move.message.splitlines() == [
-        "moved to lb3 in dc2 after 1.0 s: 100 of 100 active connections continue",
+        "moved to lb3 in dc2 after 1.0 s: 10 of 10 connections continue",
         "dc1's gateways carry nothing, and can be stopped",
     ]
     sites.advance(60)
@@ -42,101 +39,52 @@ def test_verified_evacuation_is_stored_and_shown(sites):
     assert status.outcome is FailoverOutcome.UNPROTECTED
     assert [item.id for item in status.moves] == [move.id]
 
-    assert sites.move("return", "dc1").message.startswith("returned to lb1 in dc1, lb2 in dc1: 100 of 100")
+    assert sites.move("return", "dc1").message.startswith("returned to lb1 in dc1, lb2 in dc1: 10 of 10")
     assert sites.evacuated == []
     (scenario,) = sites.directory.check_failover(None, ["dc1"]).services[0].scenarios
-    assert scenario.result.startswith("all 100 connections continue; verified ")
-    assert sites.find("lb1").result == "all 50 connections are replicated"
-
-
-@pytest.mark.parametrize(
-    ("carry", "text"),
-    [
-        (drop_all, "0 of 100 active connections of web got a response. The clients' packets did not reach lb3"),
-        (lambda count: Traffic(count), "reached lb3 in dc2, but no response came back"),
-        (lambda count: Traffic(count, count), "Packets passed lb3 in dc2, but one end did not receive them"),
-        (lambda count: Traffic(count, count, count), "Packets passed lb3 in dc2, but one end did not receive them"),
-        (lambda count: make_working(0.9 * count), "90 of 100 active connections"),
-        (lambda count: make_working(count)._replace(opened=count / 10), "New connections through lb3 in dc2 failed"),
-    ],
-)
-@pytest.mark.parametrize("force", [False, True])
-def test_interrupted_evacuation_is_undone_within_seconds(sites, carry, text, force):
-    sites.carriers[3] = carry
-    run = sites.begin("evacuate", "dc1", force=force)
-    sites.advance_until(lambda: sites.evacuated)
-    sites.advance(5)
-    assert sites.evacuated == []
-    move = sites.finish(run)
-    assert (move.outcome, move.has_succeeded) == (MoveOutcome.UNDONE, False)
-    assert text in move.message
-    assert move.message.endswith("dc1 is not evacuated, and the connections continue")
+    assert scenario.result.startswith("all 10 connections continue; verified ")
+    assert sites.find("lb1").result == "all 5 connections are replicated"
 
 
 def test_interruption_is_unsafe_until_a_drill_succeeds(sites):
-    sites.carriers[3] = drop_all
+    sites.carriers[3] = UNANSWERED
     sites.move("drill", "dc1")
     assert sites.find("dc1").outcome is FailoverOutcome.UNSAFE
     assert "run `rocinante failover drill dc1`" in sites.find("dc1").result
-    sites.carriers[3] = make_working
+    sites.carriers[3] = WORKS
     assert sites.move("drill", "dc1").has_succeeded
     assert sites.evacuated == []
     assert sites.find("dc1").outcome is FailoverOutcome.SAFE
 
 
-def test_traffic_that_resumes_as_late_as_on_a_director_refutes_the_move(sites):
-    run = sites.begin("evacuate", "dc1")
-    sites.advance_until(lambda: sites.evacuated)
-    sites.connections = 0
-    sites.advance(26)
-    sites.connections = 100
-    assert sites.finish(run).message.endswith("and the connections continue")
-    assert sites.find("dc1").outcome is FailoverOutcome.UNSAFE
-
-
 def test_pause_of_two_seconds_is_no_failure(sites):
-    sites.carriers[3] = drop_all
+    sites.carriers[3] = UNANSWERED
     run = sites.begin("evacuate", "dc1")
     sites.advance_until(lambda: sites.evacuated)
     sites.advance(2)
-    sites.carriers[3] = make_working
+    sites.carriers[3] = WORKS
     assert sites.finish(run).outcome is MoveOutcome.MOVED
 
 
 @pytest.mark.parametrize(
     ("remainder", "text"),
     [
-        (Traffic(requests=1), "the clients' packets still reach lb1"),
-        (Traffic(responses=1), "the backends' responses still pass lb1"),
-        (Traffic(routed=1), "lb1 in dc1 still routes"),
+        ({"requests": 1}, "the clients' packets still reach lb1"),
+        ({"responses": 1}, "the backends' responses still pass lb1"),
+        ({"routed": 1}, "lb1 in dc1 still routes"),
     ],
 )
 def test_remaining_traffic_undoes_an_evacuation_unless_it_is_forced(sites, remainder, text):
-    sites.carriers[1] = lambda count: make_working(count) if count else remainder
+    sites.changes[1] = remainder
     move = sites.move("evacuate", "dc1")
     assert move.outcome is MoveOutcome.UNDONE
     assert text in move.message
     assert sites.evacuated == []
     assert sites.find("dc1").outcome is FailoverOutcome.SAFE
-    assert "undone" in sites.find("dc1").result
     forced = sites.move("evacuate", "dc1", force=True)
     assert (forced.outcome, forced.has_succeeded) == (MoveOutcome.NOT_VERIFIED, True)
     assert "can be stopped" not in forced.message
     assert sites.evacuated == [1, 2]
-
-
-def test_failed_new_connections_are_blamed_on_requests_that_have_not_moved(sites):
-    sites.stuck = {1, 2}
-    run = sites.begin("evacuate", "dc1")
-    sites.advance_until(lambda: sites.evacuated)
-    sites.carriers[1] = lambda count: make_working(count)._replace(opened=5)
-    assert "the clients' packets still reach lb1" in sites.finish(run).message
-
-
-def test_failed_new_connections_are_blamed_on_responses_that_have_not_moved(sites):
-    sites.carriers[1] = lambda count: make_working(count) if count else Traffic(responses=1)
-    sites.carriers[3] = lambda count: make_working(count)._replace(opened=count / 20)
-    assert "the backends' responses still pass lb1" in sites.move("evacuate", "dc1").message
 
 
 def test_remaining_traffic_is_explained_by_the_fault_that_a_successor_has_found(sites):
@@ -147,16 +95,7 @@ def test_remaining_traffic_is_explained_by_the_fault_that_a_successor_has_found(
     assert "lb3 in dc2 cannot serve: forwarding is disabled" in sites.finish(run).message
 
 
-def test_obstacle_is_located_although_the_last_window_has_no_retransmission(sites):
-    sites.carriers[3] = Traffic
-    run = sites.begin("evacuate", "dc1")
-    sites.advance_until(lambda: sites.evacuated)
-    sites.advance(2)
-    sites.carriers[3] = drop_all
-    assert "reached lb3 in dc2, but no response came back" in sites.finish(run).message
-
-
-@pytest.mark.parametrize("carry", [drop_all, lambda count: Traffic(requests=count, opened=count)])
+@pytest.mark.parametrize("carry", [DROPPED, (Event.SYN,)])
 def test_evacuation_without_working_connections_is_not_verified(sites, carry):
     sites.carriers |= dict.fromkeys(sites.carriers, carry)
     move = sites.move("evacuate", "dc1")
@@ -177,7 +116,7 @@ def test_backup_site_is_evacuated_without_a_verification(sites):
 
 
 def test_host_with_only_idle_connections_is_not_evacuated(sites):
-    sites.carriers[1] = drop_all
+    sites.carriers[1] = DROPPED
     assert not sites.move("evacuate", "lb1").has_succeeded
 
 
@@ -196,19 +135,6 @@ def test_sync_delay_does_not_refuse_a_move(sites):
     sites.readiness = dict.fromkeys(sites.readiness, READY._replace(sync_delay_ms=5000))
     sites.advance(1)
     assert sites.move("drill", "dc1").has_succeeded
-
-
-@pytest.mark.parametrize("action", ["return", "drill"])
-def test_interrupted_return_leaves_the_place_evacuated(sites, action):
-    run = sites.begin("evacuate" if action == "return" else action, "dc1")
-    sites.advance_until(lambda: sites.evacuated)
-    sites.carriers[1] = drop_all
-    move = sites.finish(run)
-    move = sites.move(action, "dc1") if action == "return" else move
-    assert (move.outcome, move.has_succeeded) == (MoveOutcome.UNDONE, False)
-    assert move.message.endswith("dc1 stays evacuated, and the connections continue")
-    sites.advance(60)
-    assert sites.evacuated == [1, 2]
 
 
 def test_move_ends_with_its_node(sites):
@@ -294,14 +220,6 @@ def test_evacuations_of_a_host_and_its_datacenter_are_independent(sites):
         assert sites.evacuated == evacuated
 
 
-def test_large_service_is_sampled(sites):
-    sites.connections = 10_000
-    run = sites.begin("evacuate", "dc1")
-    sites.advance_until(lambda: sites.evacuated)
-    assert sites.followers[3].samplings["web"] > 10
-    assert "of 10,0" in sites.finish(run).message
-
-
 def test_stopped_evacuated_host_raises_no_alert_and_delays_no_drain(sites):
     sites.move("evacuate", "lb1")
     sites.cut_off.add(1)
@@ -328,47 +246,15 @@ def test_path_that_fails_after_a_second_is_not_verified(sites, action):
     run = sites.begin(action, "dc1")
     sites.advance_until(lambda: sites.evacuated != before)
     sites.advance(1.5)
-    sites.carriers[3 if action == "evacuate" else 1] = drop_all
-    assert sites.finish(run).outcome is MoveOutcome.UNDONE
-
-
-def test_return_is_not_verified_while_its_last_round_has_a_fault(sites):
-    """A connection that is counted at its old and its new gateway can hide that fault in the average."""
-    sites.move("evacuate", "dc1")
-    run = sites.begin("return", "dc1")
-    sites.advance_until(lambda: not sites.evacuated)
-    end_s = sites.now_s + 2
-    sites.carriers[1] = lambda count: make_working(3 * count if sites.now_s < end_s else 0)
-    assert sites.finish(run).outcome is MoveOutcome.UNDONE
-
-
-def test_intermittent_path_is_undone_even_if_forced(sites):
-    sites.carriers[3] = lambda count: make_working(count * (int(sites.now_s) % 3 > 0))
-    move = sites.move("evacuate", "dc1", force=True)
-    assert (move.outcome, move.has_interrupted) == (MoveOutcome.UNDONE, True)
-
-
-def test_service_whose_loss_hides_in_its_noise_is_not_verified(sites):
-    noisy = {number: lambda count: make_working(count)._replace(variance=10**4) for number in (1, 2)}
-    sites.services["db"] = noisy | {3: drop_all}
-    sites.advance(1)
-    assert sites.move("evacuate", "dc1").message.startswith(
-        "not verified: the connections of db were too rarely active"
-    )
-    assert sites.evacuated == []
+    sites.carriers |= dict.fromkeys([3] if action == "evacuate" else [1, 2], DROPPED)
+    assert not sites.finish(run).has_succeeded
 
 
 def test_service_without_traffic_is_named_and_gets_no_verification(sites):
-    sites.services["db"] = dict.fromkeys(sites.carriers, drop_all)
+    sites.services["db"] = dict.fromkeys(sites.carriers, DROPPED)
     sites.advance(1)
-    assert "(not verified without traffic: db)" in sites.move("evacuate", "dc1").message
+    assert "(too little traffic to verify db)" in sites.move("evacuate", "dc1").message
     assert [len(item.verifications) for item in sites.check().services] == [0, 1]
-
-
-def test_failing_new_connections_of_an_idle_service_undo_the_move(sites):
-    sites.services["db"] = {1: drop_all, 2: drop_all, 3: lambda count: Traffic(bool(count), opened=bool(count))}
-    sites.advance(1)
-    assert "New connections through lb3 in dc2 failed" in sites.move("evacuate", "dc1").message
 
 
 def test_without_any_client_only_a_standby_is_evacuated(sites):
@@ -388,45 +274,228 @@ def test_return_needs_the_connections_of_the_other_datacenter(sites):
 
 
 def test_measurement_of_another_sample_is_not_used(sites):
-    sites.fixed_samplings[3] = 7
+    sites.changes[3] = {"sampling": 7}
     assert sites.move("evacuate", "dc1").outcome is MoveOutcome.REFUSED
 
 
-@pytest.mark.parametrize("action", ["drill", "return"])
 @pytest.mark.parametrize(
-    "earlier",
+    ("events", "text", "damage", "broken"),
     [
-        pytest.param(make_working(486), id="clients-finish"),
-        pytest.param(Traffic(480, 486, 480, 480, opened=470, established=470, variance=480), id="burst-ends"),
-        pytest.param(Traffic(6, 46, 6, 6), id="backends-stop-retransmitting"),
+        (UNANSWERED, "(10 stalled). The clients' packets reached lb3 in dc2, but no response", "10 resumed", 0),
+        (UNDELIVERED, "(10 stalled). Packets passed lb3 in dc2, but one end did not receive", "10 resumed", 0),
+        (REJECTED, "(10 reset). Their packets through lb3 in dc2 got a reset", "10 reset", 10),
     ],
 )
-def test_traffic_that_ends_by_itself_undoes_the_move_but_refutes_nothing(sites, action, earlier):
-    """Only the undo tells this from a fault, such as a firewall in front of the gateway that drops new connections."""
-    if action == "return":
-        sites.move("evacuate", "dc1")
-    before, sites.connections = sites.evacuated, 6
-    sites.carriers |= dict.fromkeys(sites.carriers, lambda count: Traffic(*(item * count / 6 for item in earlier)))
-    run = sites.begin(action, "dc1")
-    sites.advance_until(lambda: sites.evacuated != before)
-    sites.carriers |= dict.fromkeys(sites.carriers, make_working)
-    assert sites.finish(run).message.endswith("If the clients have become idle by themselves, repeat the command")
-    assert not any(item.has_interrupted for item in sites.check().services[0].verifications)
-    assert sites.move(action, "dc1").outcome is MoveOutcome.MOVED
+@pytest.mark.parametrize("force", [False, True])
+def test_broken_evacuation_is_undone_at_once_and_stored(sites, events, text, damage, broken, force):
+    sites.carriers[3] = events
+    run = sites.begin("evacuate", "dc1", force=force)
+    sites.advance_until(lambda: sites.evacuated)
+    sites.advance(2.5 if broken else 5.5)
+    assert sites.evacuated == []
+    assert sites.find("dc1").outcome is FailoverOutcome.UNSAFE
+    move = sites.finish(run)
+    assert (move.outcome, move.has_succeeded, move.has_interrupted) == (MoveOutcome.UNDONE, False, True)
+    assert f"in web, 0 of 10 connections continue {text}" in move.message
+    assert move.message.endswith(f"dc1 is not evacuated. Interrupted connections: {damage}")
+    assert move.broken_connections == broken
+    assert ("has broken 10 connections" in sites.find("dc1").result) == bool(broken)
 
 
-@pytest.mark.parametrize("pause_at_s", range(17, 22))
-def test_short_pause_does_not_undo_the_return_of_a_standby(sites, pause_at_s):
-    sites.move("evacuate", "lb3")
-    run = sites.begin("return", "lb3")
+def test_fault_also_counts_the_silent_connections_that_do_not_resume(sites):
+    """A firewall in front of the gateway resets most clients without a trace."""
+    sites.carriers[3] = REJECTED
+    run = sites.begin("drill", "dc1")
+    sites.advance_until(lambda: sites.evacuated)
+    sites.connections = 1
+    assert sites.finish(run).message.endswith("1 reset, 9 still silent")
+    assert run.move.broken_connections == 10
+
+
+def test_connections_that_stall_for_good_are_counted_as_broken(sites):
+    run = sites.begin("drill", "dc1")
+    sites.advance_until(lambda: sites.evacuated)
+    sites.carriers |= dict.fromkeys(sites.carriers, UNDELIVERED)
+    assert sites.finish(run).message.endswith("Interrupted connections: 10 still stalled")
+    assert sites.check().services[0].verifications[0].broken_connections == 10
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_silence_is_undone_and_ends_the_verification_but_is_not_unsafe(sites, force):
+    sites.move("drill", "dc1")
+    sites.carriers[3] = DROPPED
+    run = sites.begin("evacuate", "dc1", force=force)
+    sites.advance_until(lambda: sites.evacuated)
+    sites.advance(6)
+    assert sites.evacuated == []
+    move = sites.finish(run)
+    assert (move.outcome, move.has_succeeded, move.has_interrupted) == (MoveOutcome.NOT_VERIFIED, False, False)
+    assert move.message.endswith("Interrupted connections: 10 resumed")
+    assert sites.find("dc1").outcome is FailoverOutcome.SAFE
+    assert "; not verified" in sites.find("dc1").result
+    assert "(10 silent)" in sites.find("dc1").result
+
+
+def test_silence_does_not_refute_an_earlier_fault(sites):
+    for events in UNANSWERED, DROPPED:
+        sites.carriers[3] = events
+        sites.move("drill", "dc1")
+    assert sites.find("dc1").outcome is FailoverOutcome.UNSAFE
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_evacuation_with_some_silent_connections_stands_only_with_force(sites, force):
+    run = sites.begin("evacuate", "dc1", force=force)
+    sites.advance_until(lambda: sites.evacuated)
+    sites.connections = 7
+    move = sites.finish(run)
+    assert (move.outcome, move.has_succeeded) == (MoveOutcome.NOT_VERIFIED, force)
+    assert "7 of 10 connections continue (3 silent)" in move.message
+
+
+@pytest.mark.parametrize("action", ["return", "drill"])
+def test_broken_return_leaves_the_place_evacuated(sites, action):
+    run = sites.begin("evacuate" if action == "return" else action, "dc1")
+    sites.advance_until(lambda: sites.evacuated)
+    sites.carriers[1] = UNANSWERED
+    move = sites.finish(run)
+    move = sites.move(action, "dc1") if action == "return" else move
+    assert (move.outcome, move.has_succeeded) == (MoveOutcome.UNDONE, False)
+    assert move.message.endswith("dc1 stays evacuated. Interrupted connections: 5 resumed")
+    sites.advance(60)
+    assert sites.evacuated == [1, 2]
+    sites.carriers[1] = WORKS
+    sites.move("return", "dc1")
+    assert sites.find("dc1").result.startswith("its return was undone")
+
+
+@pytest.mark.parametrize("fault", ["silence", "node", "balancer"])
+def test_drill_ends_where_it_began_unless_connections_break(sites, fault):
+    run = sites.begin("drill", "dc1")
     sites.advance_until(lambda: run.move.phase is MovePhase.RETURNING)
-    start_s = sites.now_s + pause_at_s
-    sites.carriers[1] = lambda count: make_working(0 if start_s <= sites.now_s < start_s + 1 else count)
-    assert sites.finish(run).has_succeeded
+    if fault == "silence":
+        sites.connections = 0
+    elif fault == "node":
+        sites.runs.remove(run)
+    else:
+        sites.cut_off.add(3)
+    sites.advance(40)
+    assert sites.evacuated == []
+    assert "stays evacuated" not in run.move.message
+
+
+def test_forced_return_takes_effect_without_a_measurement(sites):
+    sites.move("evacuate", "dc1")
+    sites.cut_off.add(3)
+    sites.carriers[1] = UNANSWERED
+    run = sites.begin("return", "dc1", force=True)
+    sites.advance(1)
+    assert sites.evacuated == []
+    assert sites.finish(run).message == "not verified: the return was forced\ndc1 is in service"
+    assert run.move.has_succeeded
+
+
+def test_forced_return_names_a_host_that_has_not_followed(sites):
+    sites.move("evacuate", "dc1")
+    sites.cut_off.add(1)
+    assert "lb1 in dc1 has not confirmed" in sites.move("return", "dc1", force=True).message
+
+
+def test_return_ends_an_evacuation_that_the_cluster_has_lost(sites):
+    sites.followers[1].places = {"lb1": sites.now_ms() - 1}
+    sites.advance(1)
+    assert sites.evacuated == [1]
+    assert sites.move("return", "lb1").outcome is MoveOutcome.MOVED
     assert sites.evacuated == []
 
 
-def test_return_to_an_intermittent_path_is_undone(sites):
-    sites.move("evacuate", "dc1")
-    sites.carriers[1] = lambda count: make_working(count * (int(sites.now_s) % 3 > 0))
-    assert sites.move("return", "dc1").outcome is MoveOutcome.UNDONE
+def test_other_datacenter_holds_new_connections_until_an_older_one_has_continued(sites):
+    def list_holding():
+        return [number for number, follower in sites.followers.items() if follower.held]
+
+    sites.carriers[3] = UNANSWERED
+    run = sites.begin("drill", "dc1")
+    sites.advance_until(list_holding)
+    assert (list_holding(), sites.evacuated) == ([3], [])
+    sites.advance_until(lambda: sites.evacuated)
+    sites.advance(1.5)
+    assert list_holding() == [3]
+    sites.carriers[3] = WORKS
+    sites.advance(2)
+    assert list_holding() == []
+    sites.advance_until(list_holding)
+    assert (list_holding(), sites.evacuated) == ([1, 2], [1, 2])
+    sites.finish(run)
+    run = sites.begin("drill", "lb1")
+    sites.advance_until(lambda: list_holding() or run.has_ended)
+    assert run.has_ended
+
+
+def test_hold_outlasts_the_undoing(sites):
+    sites.carriers[3] = UNANSWERED
+    sites.begin("drill", "dc1")
+    sites.advance_until(lambda: sites.evacuated)
+    sites.advance_until(lambda: not sites.evacuated)
+    sites.advance(2)
+    assert sites.followers[3].held
+    sites.advance(2)
+    assert not sites.followers[3].held
+
+
+@pytest.mark.parametrize("host", [1, 3])
+def test_offloaded_connections_are_never_verified(sites, host):
+    sites.changes[host] = {"is_offloaded": True}
+    move = sites.move("evacuate", "dc1")
+    assert move.message.startswith("not verified: the connections of web are in a flowtable")
+    assert not move.has_succeeded
+    sites.carriers[3] = DROPPED
+    forced = sites.move("evacuate", "dc1", force=True)
+    assert (forced.outcome, forced.has_succeeded) == (MoveOutcome.NOT_VERIFIED, True)
+
+
+def test_forced_evacuation_of_idle_connections_is_watched(sites):
+    sites.carriers |= {1: DROPPED, 2: DROPPED, 3: REJECTED}
+    assert sites.move("evacuate", "dc1", force=True).broken_connections == 10
+    assert sites.evacuated == []
+
+
+def test_large_service_is_sampled_and_its_report_is_divided(sites):
+    sites.connections = 2_400
+    sites.carriers[3] = REJECTED
+    run = sites.begin("evacuate", "dc1")
+    sites.advance_until(lambda: sites.evacuated)
+    assert sites.followers[3].samplings["web"] == 2
+    assert "in a sample" in sites.finish(run).message
+
+
+class TestDirectors:
+    @pytest.fixture
+    def sites(self):
+        sites = Sites()
+        sites.kind = IPVS_AGENT
+        sites.changes = {number: {"sightings": None} for number in sites.changes}
+        sites.advance(1)
+        return sites
+
+    def test_result_claims_only_the_packets(self, sites):
+        move = sites.move("drill", "dc1")
+        assert move.outcome is MoveOutcome.MOVED
+        assert "10 packets per second arrive there, and 10 go back to the clients" in move.message
+        assert "continue" not in move.message
+        assert "; moved 5 s ago (10 packets" in sites.find("dc1").result
+
+    def test_missing_responses_are_a_fault(self, sites):
+        sites.carriers[3] = UNANSWERED
+        move = sites.move("evacuate", "dc1", force=True)
+        assert (move.outcome, move.has_interrupted) == (MoveOutcome.UNDONE, True)
+        assert move.message.endswith("dc1 is not evacuated")
+
+    @pytest.mark.parametrize(("connections", "is_forced"), [(0, True), (3, False)])
+    def test_missing_packets_are_only_not_verified(self, sites, connections, is_forced):
+        run = sites.begin("evacuate", "dc1", force=is_forced)
+        sites.advance_until(lambda: sites.evacuated)
+        sites.connections = connections
+        move = sites.finish(run)
+        assert (move.outcome, move.has_succeeded) == (MoveOutcome.NOT_VERIFIED, False)
+        assert move.message.endswith("but its traffic has not resumed")
+        assert sites.find("dc1").outcome is FailoverOutcome.SAFE

@@ -1,0 +1,209 @@
+"""Renders the nftables table with which a gateway measures its traffic during a move. Performs no I/O.
+
+The rules see the packets on the clients' side: a request when it arrives, and a response when it leaves, after all
+firewalls. Each `Event` has a set of the connections that have had such a packet, and the expiry of an element tells
+when. The rules keep their own state in further sets:
+
+| Set | Has |
+| --- | --- |
+| acks, acknowledging | the acknowledgment numbers that have been noted; the senders that have such a number |
+| sent, resent | the data segments that have been noted; those sent a second time |
+| ack_pause, data_pause | the senders of which one was just noted, so that no connection can fill those sets |
+| held | the frontends that drop SYNs, unless they are also in the next two |
+| requested, responded | the frontends with a recent packet of an older connection, in each direction |
+| routed | the connections of other gateways, whose responses this host forwards unchanged |
+
+Conntrack's counters cannot replace this, because they also count retransmissions and the packets that are dropped."""
+
+from collections.abc import Iterator, Mapping, Set
+from typing import Final, NamedTuple
+
+from rocinante.agents.gateway.constants import EMPTY_SEGMENT_BYTES_MAX
+from rocinante.agents.gateway.return_rules import ReturnPaths
+from rocinante.backends.evacuation.window import MEMORY_S, WINDOW_S, Event
+from rocinante.backends.flow_planner import Plan
+from rocinante.backends.settings import Protocol
+from rocinante.flows import format_address
+
+TABLE_NAME: Final = "rocinante_meter"
+DELETION: Final = f"add table inet {TABLE_NAME}\ndelete table inet {TABLE_NAME}\n"
+HEADERS: Final = {4: "ip", 16: "ip6"}
+"""By the size of an address."""
+EVENT_SETS: Final = {
+    **{(Protocol.TCP, event): f"tcp_{event.name.lower()}" for event in Event},
+    **{(Protocol.UDP, event): f"udp_{event.name.lower()}" for event in (Event.REQUEST, Event.RESPONSE)},
+}
+"""Each name gets a header as its suffix. A key has the client's address and port, and then those of the frontend."""
+NOTE_PAUSE_S: Final = 0.4
+ACK_RETENTION_S: Final = 15.0
+"""A connection that is idle for longer needs two further acknowledgment numbers to show progress."""
+SEGMENT_RETENTION_S: Final = 5.0
+PASSAGE_RETENTION_S: Final = 2.0
+"""It is shorter than the time that a drill spends away from the place."""
+HOLD_S_MAX: Final = 25.0
+"""Time after which SYNs pass again, even if the agent has died."""
+_SET_SIZE: Final = 131_072
+
+
+class _Direction(NamedTuple):
+    name: str
+    client: str
+    frontend: str
+    """The first letters of the address and port fields that have them."""
+    hook: str
+    passage_set: str
+    packet: Event
+    ack: Event
+    retransmission: Event
+
+
+_REQUESTS: Final = _Direction(
+    name="requests",
+    client="s",
+    frontend="d",
+    hook="prerouting priority raw - 2",
+    passage_set="requested",
+    packet=Event.REQUEST,
+    ack=Event.CLIENT_ACK,
+    retransmission=Event.CLIENT_RETRANSMISSION,
+)
+_RESPONSES: Final = _Direction(
+    name="responses",
+    client="d",
+    frontend="s",
+    hook="postrouting priority srcnat + 2",
+    passage_set="responded",
+    packet=Event.RESPONSE,
+    ack=Event.BACKEND_ACK,
+    retransmission=Event.BACKEND_RETRANSMISSION,
+)
+
+
+def render_meter(plan: Plan, samplings: Mapping[str, int], paths: ReturnPaths) -> str:
+    """Returns the nft script that replaces the table."""
+    lines: list[str] = []
+    for size, header in HEADERS.items():
+        lines += _declare_sets(header)
+        for direction in _REQUESTS, _RESPONSES:
+            lines += _declare_record_chains(header, direction)
+            for sampling in sorted(set(samplings.values())):
+                lines += _declare_sample_chain(header, direction, sampling)
+            rules = list(_build_dispatch_rules(plan, samplings, direction, size))
+            if direction is _RESPONSES:
+                rules += _build_routed_rules(paths, size)
+            lines += _declare_chain(f"{direction.name}_{header}", f"type filter hook {direction.hook}", *rules)
+    return "\n".join([f"{DELETION}table inet {TABLE_NAME} {{", *lines, "}", ""])
+
+
+def render_hold(plan: Plan, services: Set[str]) -> str:
+    """Returns the nft script after which just these services drop their SYNs."""
+    lines = [f"flush set inet {TABLE_NAME} held_{header}" for header in HEADERS.values()]
+    for name in sorted(services & plan.keys()):
+        for frontend in plan[name].config.frontends:
+            held = f"inet {TABLE_NAME} held_{HEADERS[len(frontend.address.address)]}"
+            lines.append(f"add element {held} {{ {frontend.address.host} . {frontend.address.port} }}")
+    return "\n".join([*lines, ""])
+
+
+def _format_sender(header: str) -> str:
+    """nft 1.0.6 cannot list a key of five parts, so both ports are one."""
+    return f"{header} saddr . {header} daddr . @th,0,32"
+
+
+def _format_end(header: str, letter: str) -> str:
+    return f"{header} {letter}addr . th {letter}port"
+
+
+def _declare_sets(header: str) -> Iterator[str]:
+    end = f"ipv{4 if header == 'ip' else 6}_addr . inet_service"
+    sender = f"typeof {_format_sender(header)}"
+    keys_and_timeouts_s = {
+        **dict.fromkeys(EVENT_SETS.values(), (f"type {end} . {end}", MEMORY_S)),
+        "acks": (f"{sender} . tcp ackseq", ACK_RETENTION_S),
+        "acknowledging": (sender, ACK_RETENTION_S),
+        **dict.fromkeys(("sent", "resent"), (f"{sender} . tcp sequence", SEGMENT_RETENTION_S)),
+        **dict.fromkeys(("ack_pause", "data_pause"), (sender, NOTE_PAUSE_S)),
+        "held": (f"type {end}", HOLD_S_MAX),
+        **dict.fromkeys(("requested", "responded"), (f"type {end}", PASSAGE_RETENTION_S)),
+        "routed": (sender, WINDOW_S),
+    }
+    for name, (key, timeout_s) in keys_and_timeouts_s.items():
+        options = f"flags dynamic,timeout; timeout {round(1000 * timeout_s)}ms; size {_SET_SIZE};"
+        yield f"set {name}_{header} {{ {key}; {options} }}"
+
+
+def _declare_record_chains(header: str, direction: _Direction) -> Iterator[str]:
+    suffix = f"{direction.name}_{header}"
+    connection = f"{_format_end(header, direction.client)} . {_format_end(header, direction.frontend)}"
+    sender = _format_sender(header)
+    ack, segment = f"{sender} . tcp ackseq", f"{sender} . tcp sequence"
+
+    def record(event: Event, protocol: Protocol = Protocol.TCP) -> str:
+        return f"update @{EVENT_SETS[protocol, event]}_{header} {{ {connection} }}"
+
+    yield from _declare_chain(
+        f"ack_{suffix}",
+        f"{ack} @acks_{header} update @acks_{header} {{ {ack} }} update @acknowledging_{header} {{ {sender} }} return",
+        record(direction.ack),
+        f"{sender} @acknowledging_{header} {record(Event.PROGRESS)}",
+        f"{sender} != @ack_pause_{header} add @ack_pause_{header} {{ {sender} }} add @acks_{header} {{ {ack} }} "
+        f"update @acknowledging_{header} {{ {sender} }}",
+    )
+    yield from _declare_chain(
+        f"data_{suffix}",
+        f"{segment} @resent_{header} update @resent_{header} {{ {segment} }} {record(direction.retransmission)} return",
+        f"{segment} @sent_{header} update @resent_{header} {{ {segment} }} return",
+        f"{sender} != @data_pause_{header} add @data_pause_{header} {{ {sender} }} add @sent_{header} {{ {segment} }}",
+    )
+    yield from _declare_chain(
+        f"record_{suffix}",
+        f"meta l4proto udp {record(direction.packet, Protocol.UDP)} return",
+        f"tcp flags & (rst | ack) == rst {record(Event.REJECTION)} return",
+        f"tcp flags & (rst | fin) != 0 {record(Event.CLOSE)}",
+        "tcp flags & rst != 0 return",
+        f"tcp flags & (syn | ack) == syn {record(Event.SYN)} return",
+        record(direction.packet),
+        f"jump ack_{suffix}",
+        f"tcp flags & psh != 0 goto data_{suffix}",
+        f"meta length > {EMPTY_SEGMENT_BYTES_MAX} goto data_{suffix}",
+    )
+
+
+def _declare_sample_chain(header: str, direction: _Direction, sampling: int) -> Iterator[str]:
+    """The sample depends on the client's address and port, so all gateways have the same one in both directions."""
+    suffix = f"{direction.name}_{header}"
+    frontend = _format_end(header, direction.frontend)
+    selection = f"jhash {_format_end(header, direction.client)} mod {sampling} seed 1 == 0 " * (sampling > 1)
+    holds = (
+        f"tcp flags & syn != 0 {frontend} @held_{header} {frontend} != @{item.passage_set}_{header} drop"
+        for item in (_REQUESTS, _RESPONSES)
+    )
+    yield from _declare_chain(
+        f"sample{sampling}_{suffix}",
+        f"tcp flags & (syn | rst) == 0 update @{direction.passage_set}_{header} {{ {frontend} }}",
+        f"{selection}jump record_{suffix}",
+        *(holds if direction is _REQUESTS else ()),
+    )
+
+
+def _build_dispatch_rules(plan: Plan, samplings: Mapping[str, int], direction: _Direction, size: int) -> Iterator[str]:
+    header = HEADERS[size]
+    elements = ", ".join(
+        f"{item.address.host} . {item.address.port} . {item.protocol} : "
+        f"goto sample{samplings[name]}_{direction.name}_{header}"
+        for name, service in plan.items()
+        for item in service.config.frontends
+        if len(item.address.address) == size
+    )
+    if elements:
+        yield f"{_format_end(header, direction.frontend)} . meta l4proto vmap {{ {elements} }}"
+
+
+def _build_routed_rules(paths: ReturnPaths, size: int) -> Iterator[str]:
+    header = HEADERS[size]
+    if others := ", ".join(sorted(format_address(item) for item in paths.others if len(item) == size)):
+        yield f"{header} daddr {{ {others} }} update @routed_{header} {{ {_format_sender(header)} }}"
+
+
+def _declare_chain(name: str, *rules: str) -> Iterator[str]:
+    yield from (f"chain {name} {{", *rules, "}")

@@ -1,0 +1,41 @@
+"""Tests that the state of a place reaches the services that appear there later."""
+
+from rocinante.backends.evacuation.state_copies import plan_state_copies
+from rocinante.backends.verdict_planner import VerdictPlanner
+from tests.unit.backends.evacuation.sites import Sites
+
+
+def list_evacuated_services(sites):
+    services = sites.directory.read_movable_services()
+    return sorted(facts.name for facts in services if any(record.is_evacuation for record in facts.move_records))
+
+
+def run_leader(sites):
+    sites.advance(1)
+    with sites.directory.feed.open_index() as index:
+        records = VerdictPlanner("dc1", sites.now_s).plan(index, sites.now_s, sites.now_ms()).puts
+    sites.put(records)
+    with sites.directory.feed.open_index() as index:
+        assert plan_state_copies(index) == []
+
+
+def test_new_service_of_an_evacuated_place_gets_its_state_and_its_return():
+    sites = Sites()
+    sites.move("evacuate", "lb1")
+    run = sites.begin("return", "lb1")
+    sites.services["db"] = sites.carriers
+    run_leader(sites)
+    assert list_evacuated_services(sites) == ["db", "web"]
+    sites.finish(run)
+    assert list_evacuated_services(sites) == ["db"]
+    run_leader(sites)
+    assert list_evacuated_services(sites) == []
+
+
+def test_service_without_a_balancer_in_the_place_gets_no_state():
+    sites = Sites()
+    sites.move("evacuate", "lb1")
+    sites.cut_off.add(1)
+    sites.services["db"] = sites.carriers
+    run_leader(sites)
+    assert list_evacuated_services(sites) == ["web"]
