@@ -16,7 +16,7 @@ INVALID_CONFIGURATION = CompletedProcess((), 2, "", "unknown key")
 
 def report_status(outcome, lost=7, place="lb1", kind="gateway", state="active", successors=0):
     scenario = {"place": place, "is_datacenter": False, "outcome": outcome, "lost": lost, "result": "lb2 failed"}
-    balancer = {"host": place, "kind": kind, "state": state}
+    balancer = {"host": place, "kind": kind, "state": state, "datacenter": "dc1"}
     service = {"name": "mqtt", "balancers": [balancer], "scenarios": [scenario | {"successors": successors}]}
     return complete(json.dumps({"services": [service]}))
 
@@ -134,10 +134,19 @@ def test_return_leaves_alone_what_no_run_has_evacuated(node, result):
     assert end_evacuation() == {}
 
 
-def test_refused_return_is_left_to_the_traffic(node):
-    node.results = [report_move("refused"), MOVED]
-    assert end_evacuation()["has_moved"]
-    assert node.moves == ["return", "return --force"]
+@pytest.mark.parametrize(("state", "allows_outage"), [("degraded", False), ("active", True)])
+def test_refused_return_is_forced_if_the_run_may_be_the_repair(node, state, allows_outage):
+    node.statuses, node.results = [report_status("unsafe", state=state)], [*[report_move("refused")] * 2, MOVED]
+    assert end_evacuation(allows_outage)["has_moved"]
+    assert node.moves == ["return", "return", "return --force"]
+
+
+@pytest.mark.parametrize("outcome", ["refused", "not_verified"])
+def test_other_return_is_repeated_once_and_never_forced(node, outcome):
+    node.results = [report_move(outcome)] * 2
+    with pytest.raises(HostProblem, match="lb1 may still be evacuated"):
+        end_evacuation()
+    assert node.moves == ["return", "return"]
 
 
 @pytest.mark.parametrize("result", [report_move("undone"), report_error(Unavailable), IN_PROGRESS])

@@ -46,7 +46,9 @@ def evacuate(place: str, *, allows_outage: bool) -> Json:
 def end_evacuation(place: str, *, allows_outage: bool) -> Json:
     """Ends the evacuation that `evacuate` has made, if any. Raises HostProblem unless the outage is allowed."""
     move = _move("return", place)
-    if move.get("outcome") == "refused":  # the others may differ until the run reaches them; the traffic still decides
+    if move.get("outcome") in ("refused", "not_verified") and not move["has_succeeded"]:  # the clients may have paused
+        move = _move("return", place)
+    if move.get("outcome") == "refused" and (allows_outage or _has_degraded_peer(place)):
         move = _move("return", place, "--force")
     if move.get("has_succeeded"):
         return {"has_moved": move["outcome"] != "unchanged", "message": move["message"]}
@@ -100,6 +102,17 @@ def _has_successors(place: str) -> bool:
     """Includes an unsafe failover, because only a move can show that the fault of an earlier one has been repaired."""
     outcomes = {scenario["outcome"] for _, scenario in _list_scenarios(_call("status"), place)}
     return bool(outcomes) and outcomes <= {"safe", "unsafe"}
+
+
+def _has_degraded_peer(place: str) -> bool:
+    """Both hosts of a VRRP pair are degraded until a change of its settings has reached the second. Nothing watches a
+    forced return, so no other refusal is overridden."""
+    for service in _call("status").get("services", ()):
+        balancers = [item for item in service["balancers"] if item["kind"] in _KERNEL_KINDS]
+        datacenters = {item["datacenter"] for item in balancers if item["host"] == place}
+        if any(item["state"] == "degraded" and item["datacenter"] in datacenters for item in balancers):
+            return True
+    return False
 
 
 def _list_risks(place: str) -> dict[str, str]:
