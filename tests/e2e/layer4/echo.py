@@ -17,6 +17,8 @@ from tests.e2e.layer4.surroundings import End, add_addresses, open_socket
 TCP, UDP = socket.SOCK_STREAM, socket.SOCK_DGRAM
 IDENTIFY: Final = b"who"
 """The server responds with its own address and the address and port that it sees for the client."""
+ONE_WAY: Final = b"!"
+"""A TCP server does not respond to this."""
 _RETRANSMIT_S: Final = 0.3
 _BACKLOG: Final = 1024
 _message_numbers = itertools.count()
@@ -80,7 +82,8 @@ class EchoServer:
         try:
             while data := connection.recv(65_536):
                 self.connections.add(connection)
-                connection.sendall(self._respond(data, connection.getpeername()))
+                if not data.startswith(ONE_WAY):
+                    connection.sendall(self._respond(data, connection.getpeername()))
         finally:
             self.connections.discard(connection)
 

@@ -1,6 +1,7 @@
 """An operator who evacuates hosts in a lab, and the clients whose traffic verifies those moves."""
 
 import json
+import re
 import subprocess
 import threading
 from collections import Counter
@@ -10,6 +11,8 @@ from typing import Any, Final
 
 from rocinante.errors import EXIT_CONDITION, EXIT_FAILED
 from tests.e2e.layer4.echo import IDENTIFY, TCP, Flow, assert_all_work, open_flows
+from tests.e2e.layer4.planted_faults import format_inside_filter
+from tests.e2e.layer4.routed_lab import RoutedLab, to_ipv6
 from tests.e2e.layer4.sites import PORT, SERVICE, TIMEOUT_S, Gateway, Node, SiteLab
 from tests.e2e.layer4.surroundings import End, open_socket
 from tests.support.polling import wait_until
@@ -68,6 +71,16 @@ class BusyClients(ExitStack):
         assert_all_work(self.idle)
         with ExitStack() as stack:
             open_flows(stack, self._end, self._sources)
+
+
+def restrict_wan(lab: RoutedLab) -> None:
+    """Lets the WAN carry only the routes that the manual lists, so that the clients must move to the other uplink."""
+    for site, router in lab.routers.items():
+        config = re.sub(r"(protocol bgp wan_.*)export all", r"\1export filter inside", lab.read_bird_config(router))
+        inside = format_inside_filter(1, 2)
+        lab.reconfigure_bird(router, config.replace("filter public1 {", f"{inside}\nfilter public1 {{"))
+        other = f"10.9.9.{3 - site}"
+        router.run_ip_batch(f"route add default via {other}", f"route add ::/0 via {to_ipv6(other)}")
 
 
 def start_move(node: Node, *arguments: str) -> subprocess.Popen[bytes]:

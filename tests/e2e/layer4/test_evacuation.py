@@ -3,7 +3,6 @@
 An evacuation either succeeds, after which its hosts can be powered off, or is refused or undone. No connection may be
 lost either way. The tests of a class share one lab, and each repairs what it has broken."""
 
-import re
 from contextlib import ExitStack
 
 import pytest
@@ -15,6 +14,7 @@ from tests.e2e.layer4.moves import (
     assert_moves,
     finish_move,
     read_service,
+    restrict_wan,
     run_move,
     start_move,
     unplug,
@@ -37,16 +37,6 @@ ACTIVE, EVACUATED = "active", "evacuated"
 def describe_dual_stack(site):
     hosts = [f"10.{site}.0.21", f"10.{site}.0.22"]
     return describe_services([*hosts, *map(to_ipv6, hosts)])
-
-
-def restrict_wan(lab):
-    """Lets the WAN carry only the routes that the manual lists, so that the clients must move to the other uplink."""
-    for site, router in lab.routers.items():
-        config = re.sub(r"(protocol bgp wan_.*)export all", r"\1export filter inside", lab.read_bird_config(router))
-        inside = planted_faults.format_inside_filter(1, 2)
-        lab.reconfigure_bird(router, config.replace("filter public1 {", f"{inside}\nfilter public1 {{"))
-        other = f"10.9.9.{3 - site}"
-        router.run_ip_batch(f"route add default via {other}", f"route add ::/0 via {to_ipv6(other)}")
 
 
 def wait_for_site(lab, site):
