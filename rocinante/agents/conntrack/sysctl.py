@@ -138,6 +138,11 @@ _SYSCTL_WARNINGS: Final = {
         "1",
     ): "a packet that arrives before its flow is installed may get a new NAT mapping, which breaks the connection: "
     "set net.netfilter.nf_conntrack_tcp_loose=0",
+    (
+        "nf_conntrack_tcp_timeout_close_wait",
+        "60",
+    ): "a half-closed connection breaks after a minute without a packet: "
+    "set net.netfilter.nf_conntrack_tcp_timeout_close_wait=900 and net.netfilter.nf_conntrack_tcp_timeout_fin_wait=900",
 }
 
 

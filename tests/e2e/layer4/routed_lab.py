@@ -163,6 +163,7 @@ class RoutedLab(SiteLab):
 
     def _start_router(self, host: NamespaceHost, router_id: str, local_as: int, sessions: str) -> None:
         enable_forwarding(host)
+        host.run("sysctl", "-qp", "-", text=read_example("router-sysctl.conf"))
         self.start_bird(host, read_router_config(router_id, local_as) + _BACKBONE_CONFIG + sessions)
 
     def start_bird(self, host: NamespaceHost, config: str) -> subprocess.Popen[bytes]:

@@ -16,7 +16,14 @@ from tests.e2e.systemd.systemd_host import UNIT, SystemdHost
 pytestmark = [pytest.mark.extended, pytest.mark.root, pytest.mark.timeout(900)]
 
 AGENT: Final = "rocinante-conntrack"
-NEEDED: Final = {"acct": "1", "events": "1", "tcp_loose": "0", "tcp_be_liberal": "1"}
+NEEDED: Final = {
+    "acct": "1",
+    "events": "1",
+    "tcp_loose": "0",
+    "tcp_be_liberal": "1",
+    "tcp_timeout_close_wait": "900",
+    "tcp_timeout_fin_wait": "900",
+}
 ADDRESS: Final = "192.0.2.1"
 KEEPALIVED_CONFIG: Final = f"""
 global_defs {{

@@ -17,6 +17,14 @@
         cmd: sysctl net.netfilter.nf_conntrack_udp_timeout_stream=20 net.netfilter.nf_conntrack_udp_timeout=20
       changed_when: true
 
+    - name: Shorten it for a TCP connection that closes after a move
+      ansible.builtin.copy:
+        content: |
+          net.netfilter.nf_conntrack_tcp_timeout_close_wait = 20
+          net.netfilter.nf_conntrack_tcp_timeout_fin_wait = 20
+        dest: /etc/sysctl.d/10-lab.conf
+        mode: "0644"
+
 - name: Deploy both datacenters
   hosts: localhost
   gather_facts: false

@@ -1,5 +1,6 @@
-"""Tests which strict reverse path filters can drop a gateway's packets."""
+"""Tests which kernel settings of a gateway are reported."""
 
+import re
 import socket
 from types import SimpleNamespace
 
@@ -7,6 +8,7 @@ import psutil
 import pytest
 
 from rocinante.agents.conntrack import sysctl
+from tests.support.doc_examples import read_example
 
 
 @pytest.mark.parametrize(
@@ -21,3 +23,16 @@ def test_strict_rp_filter_matters_only_with_a_second_ip_interface(tmp_path, monk
     monkeypatch.setattr(sysctl, "_SYSCTL_DIR", tmp_path / "netfilter")
     monkeypatch.setattr(psutil, "net_if_addrs", lambda: addresses)
     assert sysctl.list_strict_rp_filters() == expected
+
+
+def test_default_timeout_of_half_closed_connections_is_reported_until_the_manual_is_followed(tmp_path, monkeypatch):
+    monkeypatch.setattr(sysctl, "_SYSCTL_DIR", tmp_path)
+    (tmp_path / "nf_conntrack_tcp_timeout_close_wait").write_text("60\n")
+    (warning,) = sysctl.check_sysctls()
+    settings = dict(re.findall(r"(?m)^net\.netfilter\.(\w+) = (\d+)", read_example("gateway/sysctl.conf")))
+    remedy = dict(re.findall(r"net\.netfilter\.(\w+)=(\d+)", warning))
+    assert len(remedy) == 2
+    assert remedy.items() <= settings.items()
+    for name, value in settings.items():
+        (tmp_path / name).write_text(value)
+    assert not sysctl.check_sysctls()
