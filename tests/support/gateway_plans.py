@@ -21,12 +21,16 @@ class FakeGateway:
     is_taking_over: bool = False
     remote_responses: int = 0
     reports: int = 0
+    cut_ports: tuple[int, ...] = ()
     omissions: OmissionFinder = field(
         default_factory=lambda: OmissionFinder(LocalFlows(ReplicationScope(), RemoteFlows()).table)
     )
 
     def carries_traffic(self, _address: bytes) -> bool:
         return self.is_active
+
+    def was_cut(self, entry) -> bool:
+        return entry.source_port in self.cut_ports
 
     def carries_entry(self, _entry):
         return self.is_active

@@ -100,6 +100,14 @@ class FakeReplication:
     def facts(self):
         return self
 
+    is_taking_over = False
+
+    def carries_traffic(self, _address):
+        return not self.is_standby
+
+    def was_cut(self, _entry):
+        return False
+
     def suspend_sync_delay(self):
         self.sync_delay_ms = 0
 
@@ -224,6 +232,10 @@ class Gateway(Host):
 
     def list_segments(self):
         return self.segments
+
+    def change_entries(self, _deleted, created):
+        """Keeps the last guess, to which no backend responds."""
+        self.entries = dict(enumerate(created)) or self.entries
 
     def look_up(self, entries):
         return self.entries if entries else {}

@@ -341,6 +341,10 @@ class Gateway:
         flow = self._local_flows.get(entry_to_record(entry, 0, 0)[0])
         return None if flow is None else measure_idle_time(flow, entry, self._table.now_ms)
 
+    def was_cut(self, entry: ConntrackEntry) -> bool:
+        """Returns whether the last connection with an entry's tuple was cut. Thread-safe."""
+        return self._remote_flows.has_cut_record(entry_to_record(entry, 0, 0)[0])
+
     def count_remote_responses(self, entry: ConntrackEntry) -> int:
         """Returns a number that grows with the responses that the other gateways' records show."""
         flow = self._local_flows.get(entry_to_record(entry, 0, 0)[0])

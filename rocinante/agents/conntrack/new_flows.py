@@ -10,7 +10,16 @@ record. It is written only to replace the record of an earlier connection, or if
 from typing import Final
 
 from rocinante.agents.conntrack.constants import DEADLINE_TOLERANCE_MS, ENDED_FLOW_TIMEOUT_S, TIMEOUT_RESOLUTION_MS
-from rocinante.agents.conntrack.entry import ASSURED, DST_NAT, ESTABLISHED, NO_STATE, TCP, ConntrackEntry
+from rocinante.agents.conntrack.entry import (
+    ASSURED,
+    CLOSE,
+    DST_NAT,
+    ESTABLISHED,
+    NO_STATE,
+    SEEN_REPLY,
+    TCP,
+    ConntrackEntry,
+)
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, LocalFlow
 from rocinante.agents.conntrack.flow_removals import FlowRemovals
 from rocinante.agents.conntrack.flow_table import FlowTable
@@ -67,6 +76,8 @@ class NewFlows:
             self._removals.remove(previous)  # the end of the previous connection with this tuple was not reported
         if not (scope.is_replicated(entry) and scope.matches_filters(key)):
             return None
+        if not entry.status & SEEN_REPLY and self._is_guess(entry):
+            return None
         is_assured = entry.status & ASSURED != 0
         if from_event:
             table.counters.unassured += -_HANDSHAKE_EVENTS if is_assured else 1
@@ -103,6 +114,13 @@ class NewFlows:
         if len(flow.value) > WIDE_BYTES:
             table.track_helper(flow)
         return flow
+
+    def _is_guess(self, entry: ConntrackEntry) -> bool:
+        """Returns whether an entry without a response may be a guess (agents/gateway/lost_connections.py). Its record
+        would replace the true entry at another gateway."""
+        is_past_handshake = entry.protocol == TCP and ESTABLISHED <= entry.tcp_state <= CLOSE
+        makes_guesses = self._removals.has_services and not self._table.scope.return_addresses
+        return is_past_handshake and makes_guesses and entry.status & DST_NAT != 0
 
     def _initialize(
         self, flow: LocalFlow, entry: ConntrackEntry, remote_value: bytes | None, *, from_event: bool, is_stale: bool

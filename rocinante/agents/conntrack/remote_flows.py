@@ -123,6 +123,9 @@ class RemoteFlows:
         record with any delay."""
         return bool(self.local_datacenter) and key not in self._active_records.get(self.local_datacenter, ())
 
+    def has_cut_record(self, key: bytes) -> bool:
+        return key in self._cut_records
+
     def get_cut_keys(self) -> list[bytes]:
         """Returns the keys of the flows that were cut (forcibly terminated)."""
         return list(self._cut_records)

@@ -9,6 +9,7 @@
 | nftables, nftables_socket | their table in the kernel; its netlink messages |
 | return_rules, return_addresses, return_check | the rules for return addresses; the others'; the test of its own |
 | upkeep, upkeep_thread | maintaining those; its thread |
+| lost_connections, client_hash | recreating the entries that a takeover has lost; the kernel's hash for that |
 | stalls, unanswered_flows | when a TCP connection is reset without a command; when a UDP flow leaves a dead backend |
 | forwarding_check | whether the host drops its clients' packets |
 | traffic_meter, meter_rules | the measurements during an evacuation; the rules for them |

@@ -29,11 +29,26 @@ def assign_buckets(weights: Mapping[Backend, int]) -> list[Backend]:
     return [max(row, key=itemgetter(0))[1] for row in zip(*winners, strict=True)]
 
 
+def rank_backends(weights: Mapping[Backend, int], bucket: int) -> list[Backend]:
+    """Returns the backend of a bucket, followed by those that would have it without their predecessors."""
+
+    def compute_score(backend: Backend) -> float:
+        return _score(int.from_bytes(_draw(backend, 4 * (bucket + 1))[-4:]), weights[backend])
+
+    return sorted(sorted(weights, key=str), key=compute_score, reverse=True)
+
+
+def _draw(backend: Backend, size: int) -> bytes:
+    return shake_128(backend.address + backend.port.to_bytes(2)).digest(size)
+
+
+def _score(draw: int, weight: int) -> float:
+    return math.log((draw + 0.5) / _DRAW_RANGE) / weight
+
+
 def _find_winners(backends: Sequence[Backend], weight: int) -> list[tuple[float, Backend]]:
     """Returns the best score and its backend for each bucket. Among equal weights, that is the greatest draw."""
-    draws = [_DRAWS.unpack(shake_128(item.address + item.port.to_bytes(2)).digest(_DRAWS.size)) for item in backends]
+    draws = [_DRAWS.unpack(_draw(item, _DRAWS.size)) for item in backends]
     return [
-        (math.log((best + 0.5) / _DRAW_RANGE) / weight, backends[row.index(best)])
-        for row in zip(*draws, strict=True)
-        for best in [max(row)]
+        (_score(best, weight), backends[row.index(best)]) for row in zip(*draws, strict=True) for best in [max(row)]
     ]

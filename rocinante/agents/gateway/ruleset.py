@@ -8,6 +8,7 @@
 | prerouting | selects the TCP packets for the next three |
 | strays | handles the packets that belong to no connection |
 | samples | keeps one recent segment of a connection that may have stalled (stalls.py) |
+| passed | only without a return address: forgets a backend's stray that was forwarded (lost_connections.py) |
 | closes | records the connections that close while no agent runs, because their entries soon expire |
 | output | records the connections for which the agent sends a probe (tcp_reset.py) |
 | sources, transit, returns, tests | only with a return address (return_rules.py) |
@@ -38,6 +39,7 @@ _HOOKS: Final = {
     "balance": "type nat hook prerouting priority dstnat - 1",
     "prerouting": "type filter hook prerouting priority dstnat - 2",
     "output": "type filter hook output priority raw - 1",
+    "passed": "type filter hook postrouting priority filter",
     "sources": "type nat hook postrouting priority srcnat - 1",
     "transit": "type filter hook prerouting priority raw - 1",
     "tests": "type filter hook output priority raw - 1",
@@ -122,12 +124,14 @@ def build_ruleset(plan: Plan, paths: ReturnPaths = NO_RETURN_PATHS) -> Ruleset:
                 chains[chain] = ("reject",)
     chains |= {
         "balance": tuple(_build_dispatch_rules(chain_names)),
-        "strays": tuple(_build_stray_rules(chain_names)),
+        "strays": tuple(_build_stray_rules(chain_names, passes_guesses=not paths.own)),
         "samples": tuple(_build_sample_rules()),
         "closes": tuple(_build_close_rules()),
         "prerouting": tuple(_build_selection_rules(plan)),
         "output": tuple(_build_probe_rules()),
     }
+    if not paths.own:
+        chains |= _add_recovery_rules(plan, chains)
     return Ruleset(chains | build_return_chains(plan, paths) | build_forwarding_chains(plan), maps)
 
 
@@ -211,7 +215,7 @@ def _build_selection_rules(plan: Plan) -> Iterable[str]:
             yield f"{match} meta l4proto tcp meta length > {constants.EMPTY_SEGMENT_BYTES_MAX} jump samples"
 
 
-def _build_stray_rules(frontends: Iterable[Frontend]) -> Iterable[str]:
+def _build_stray_rules(frontends: Iterable[Frontend], *, passes_guesses: bool) -> Iterable[str]:
     addresses = [frontend.address for frontend in frontends if frontend.protocol is Protocol.TCP]
     confirmation = f"tcp flags & rst != 0 tcp sequence {REPEATED_PROBE_ACKS[-1]}"
     for family in _FAMILIES.values():
@@ -224,7 +228,46 @@ def _build_stray_rules(frontends: Iterable[Frontend]) -> Iterable[str]:
         if elements := [f"{address.host} . {address.port}" for address in addresses if len(address.address) == size]:
             match = f"{family.header} daddr . tcp dport {{ {', '.join(elements)} }}"
             yield f"{match} tcp flags & (syn | rst) == 0 jump samples"
+            if passes_guesses:  # their state is `new` until the backend responds
+                yield f"{match} ct status dnat return"
             yield f"{match} drop"
+
+
+def _add_recovery_rules(plan: Plan, chains: Mapping[str, tuple[str, ...]]) -> dict[str, tuple[str, ...]]:
+    """Returns the chains that lost_connections.py needs, with their other rules. They name all backends, so that a
+    change of a backend's state changes only the maps."""
+    backends = {
+        backend
+        for service in plan.values()
+        for frontend in service.config.frontends
+        if frontend.protocol is Protocol.TCP
+        for backend in list_destinations((*service.targets, *service.kept, *service.ending), frontend)
+    }
+    sampling, passing = [], []
+    for size, family in _FAMILIES.items():
+        if elements := sorted(f"{item.host} . {item.port}" for item in backends if len(item.address) == size):
+            match = f"ct state invalid {family.header} saddr . tcp sport {{ {', '.join(elements)} }}"
+            # A forged segment from the clients' side must not open a connection.
+            is_forwarded_response = "fib saddr . iif oif exists fib daddr type unicast"
+            sampling.append(f"{match} tcp flags & rst == 0 {is_forwarded_response} jump samples")
+            passing.append(f"{match} delete @segments{family.version} {{ {family.segment} }}")
+    # The kernel deletes an entry whose first response is a reset. The refusal of a SYN also has the flag ACK.
+    wrong_guess = "tcp flags & (rst | ack) == rst ct direction reply ct status dnat ct status dying drop"
+    return {
+        "prerouting": (wrong_guess, *chains["prerouting"]),
+        "strays": (*chains["strays"], *sampling),
+        "passed": tuple(passing),
+    }
+
+
+def list_destinations(backends: Iterable[Backend], frontend: Frontend) -> set[Backend]:
+    """Returns the addresses and ports at which these backends get the flows of a frontend."""
+    size = len(frontend.address.address)
+    return {get_destination(backend, frontend) for backend in backends if len(backend.address) == size}
+
+
+def get_destination(backend: Backend, frontend: Frontend) -> Backend:
+    return Backend(backend.address, frontend.address.port) if frontend.is_extra else backend
 
 
 def _build_sample_rules() -> Iterable[str]:

@@ -6,6 +6,7 @@ another gateway. The rules therefore sample the segments (ruleset.py) of two kin
 
 - those to a dead backend, which may merely be full or stopping, and then still serves them;
 - *strays*, for which this gateway has no entry. The entry may be on its way, or may have died with another gateway.
+  Without a return address, lost_connections.py recreates it unless the backend has lost the connection too.
 
 The decision needs a segment that has just arrived, so a client that has found a working path is never reset."""
 
@@ -51,11 +52,13 @@ class StallTracker:
             first_seen_s, _ = segments.pop(sample, (now_s, now_s))
             segments[sample] = first_seen_s, now_s
             if first_seen_s <= due_s:
-                stalled.append(Stall(_decode_connection(sample[:-_NUMBERS_BYTES]), self._synchronized_since_s <= due_s))
+                stalled.append(Stall(decode_sample(sample), self._synchronized_since_s <= due_s))
         return stalled
 
 
-def _decode_connection(key: bytes) -> ConntrackEntry:
+def decode_sample(sample: bytes) -> ConntrackEntry:
+    """Returns the addresses and ports of a segment as the original tuple of an entry."""
+    key = sample[:-_NUMBERS_BYTES]
     size = (len(key) - _PORTS.size) // 2
     source_port, port = _PORTS.unpack_from(key, 2 * size)
     return ConntrackEntry(key[:size], key[size : 2 * size], source_port, port, protocol=socket.IPPROTO_TCP)

@@ -13,6 +13,7 @@ from rocinante.agents.gateway.constants import LINK_LAG_MS_MAX
 from rocinante.agents.gateway.data_plane import NftablesDataPlane
 from rocinante.agents.gateway.forwarding_check import ForwardingCheck
 from rocinante.agents.gateway.host import GatewayHost
+from rocinante.agents.gateway.lost_connections import ConnectionRecovery
 from rocinante.agents.gateway.return_addresses import KnownReturnAddresses
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.return_rules import ReturnPaths
@@ -52,6 +53,7 @@ class GatewayUpkeep:
         """The return addresses in those reports."""
         self._counted_by_s = -math.inf
         self._stalls = StallTracker()
+        self._recovery = ConnectionRecovery(gateway, queries)
         self._differing_routes: object = None
         """The announced and the decided routes, if the former did not follow the latter in the last round."""
         self.lacks_announcer = False
@@ -136,8 +138,12 @@ class GatewayUpkeep:
 
     def _reset_stalled_connections(self, links: Finding, now_s: float) -> None:
         is_synchronized = self._host.may_reset(links)
-        stalls = self._stalls.select_stalled(self._queries.list_segments(), now_s, is_synchronized=is_synchronized)
-        entries = self._queries.look_up([stall.connection for stall in stalls])
+        samples = self._queries.list_segments()
+        if not self._addresses.own and (plan := self._plane.plan) is not None:
+            self._recovery.run_round(plan, samples, now_s)
+        stalls = self._stalls.select_stalled(samples, now_s, is_synchronized=is_synchronized)
+        found = self._queries.look_up([stall.connection for stall in stalls])
+        entries = {index: entry for index, entry in found.items() if not self._recovery.is_guess(entry)}
         self._plane.cut_stalled(entries.values())
         self._plane.reset_connections(
             [stall.connection for index, stall in enumerate(stalls) if stall.was_synchronized and index not in entries]

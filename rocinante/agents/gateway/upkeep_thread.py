@@ -85,6 +85,10 @@ class SystemQueries:
         found = self._kernel.look_up(entries)
         return {index: entry for index, entry in found.items() if entry.tcp_state != TcpState.SYN_SENT}
 
+    def change_entries(self, deleted: Sequence[ConntrackEntry], created: Sequence[ConntrackEntry]) -> None:
+        self._kernel.delete(deleted)
+        self._kernel.create(created)
+
     def close(self) -> None:
         self._nftables.close()
         self._kernel.close()

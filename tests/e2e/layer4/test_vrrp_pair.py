@@ -2,6 +2,8 @@
 
 import os
 import signal
+import socket
+import struct
 
 import pytest
 
@@ -105,25 +107,25 @@ def test_failed_checks_and_restarts_end_no_connection_and_move_no_address(direct
         assert not any("cannot serve" in (item.directory / "agent.log").read_text() for item in lab.gateways)
 
 
-def test_only_a_client_whose_entry_is_gone_for_good_is_reset(directory):
+def test_only_a_client_whose_connection_is_gone_for_good_is_reset(directory):
     with PairLab(directory, REALISTIC) as lab:
         first, second = lab.boot_both()
-        first.stop_agent()
-        (lost,) = open_flows_at_all_ends(lab, SOURCES[:1], [TCP])
-        first.host.run("conntrack", "-D", "--orig-src", lost.source)
-        first.start_agent()
-        lab.wait_until_healthy()
         first.host.run_ip_batch("route add blackhole 10.9.0.1")
-        (late,) = open_flows_at_all_ends(lab, SOURCES[:1], [TCP])
+        late, lost = open_flows_at_all_ends(lab, SOURCES[:1] * 2, [TCP])
         first.host.run("kill", (first.directory / "pid.pid").read_text().strip())
         lab.wait_for_active(second)
+        server = lab.servers[BACKENDS.index(lost.backend)]
+        (connection,) = (item for item in server.connections if item.getpeername()[1] == int(lost.seen_port))
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        connection.shutdown(socket.SHUT_RD)  # its thread closes it, and the new master drops the reset
+        lab.wait_for("the backend has forgotten it", lambda: connection.fileno() < 0)
         for flow in (late, lost):
             flow.socket.send(b"x")
-        lab.wait_for("both packets are dropped", lambda: late.is_retransmitting and lost.is_retransmitting)
-        first.host.run_ip_batch("route delete blackhole 10.9.0.1")
         assert late.socket.recv(1) == b"x"
         assert not lost.is_reset
         lab.wait_for("the reset", lambda: lost.is_reset, RESET_TIMEOUT_S)
+        first.host.run_ip_batch("route delete blackhole 10.9.0.1")
+        lab.wait_until_healthy()
         late.assert_works()
 
 

@@ -1,11 +1,12 @@
 """Tests of the gateway's data plane with real packets, nftables and conntrack, and no other rules on the gateway."""
 
+import select
 import socket
 import struct
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -15,15 +16,18 @@ from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.gateway import constants
+from rocinante.agents.gateway.buckets import assign_buckets
+from rocinante.agents.gateway.client_hash import find_bucket
 from rocinante.agents.gateway.data_plane import NftablesDataPlane
 from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable
+from rocinante.agents.gateway.lost_connections import ConnectionRecovery
 from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.stalls import StallTracker
 from rocinante.agents.gateway.tcp_reset import ResetSender
 from rocinante.agents.gateway.upkeep_thread import SystemQueries
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import Balance
-from rocinante.flows import parse_address
+from rocinante.flows import Backend, parse_address
 from rocinante.tools.netns.network import NamespaceHost
 from rocinante.tools.netns.topology import GatewayLab
 from tests.integration.agents.conntrack.socket_traffic import CLIENTS_V4, CLIENTS_V6, SocketTraffic
@@ -376,3 +380,69 @@ def test_dead_backends_clients_are_sampled_when_they_send_more_than_keepalives(
     else:
         send_fin(busy)
     assert list_sampled_tuples() == [get_tuple(busy.client)]
+
+
+@both_families
+@pytest.mark.parametrize("balance", Balance)
+def test_agent_computes_the_same_backend_as_the_kernel(
+    traffic: SocketTraffic, plane: NftablesDataPlane, family: Family, balance: Balance
+) -> None:
+    service = family.plan({family.first: 1, family.second: 1})["tcp"]
+    plane.apply({"tcp": replace(service, config=replace(service.config, balance=balance))})
+    owners = assign_buckets(service.targets)
+    for source in family.clients:
+        connection = traffic.connect(source, family.frontend)
+        client = Backend(parse_address(source, ""), connection.client.getsockname()[1])
+        assert connection.backend == owners[find_bucket(client, balance)]
+
+
+@both_families
+@pytest.mark.parametrize("sender", ["client", "server"])
+def test_lost_entry_is_recreated_although_the_hash_selects_another_backend(
+    traffic: SocketTraffic, plane: NftablesDataPlane, gateway: NamespaceHost, family: Family, sender: str
+) -> None:
+    gateway.run(
+        "nft", "table inet firewall { chain forward { type filter hook forward priority 0; ct state invalid drop; }; }"
+    )
+    plane.apply(family.plan({family.first: 1}))
+    connection = traffic.connect(family.clients[0], family.frontend)
+    plane.apply(plan := family.plan({family.second: 1}, kept=[family.first]))
+    source, sink = (connection.client, connection.server)[:: 1 if sender == "client" else -1]
+    with lose_entries(gateway) as queries:
+        recovery = ConnectionRecovery(FakeGateway(), queries)
+        poller = select.poll()
+        poller.register(sink, select.POLLIN)
+        source.sendall(b"!")
+
+        def has_arrived() -> bool:
+            recovery.run_round(plan, queries.list_segments(), time.monotonic())
+            return bool(poller.poll(0))
+
+        wait_until(has_arrived)
+    assert sink.recv(1) == b"!"
+    connection.assert_works()
+
+
+@both_families
+def test_backend_segment_that_the_firewall_forwards_leaves_no_sample(
+    traffic: SocketTraffic, plane: NftablesDataPlane, gateway: NamespaceHost, family: Family
+) -> None:
+    """It may belong to a direct connection, which a translation would break."""
+    plane.apply(family.plan({family.first: 1}))
+    connection = traffic.connect(family.clients[0], family.frontend)
+    with lose_entries(gateway) as queries:
+        connection.server.sendall(b"!")
+        wait_until(lambda: queries.list_set("sampled4") or queries.list_set("sampled6"))
+        wait_until(lambda: not queries.list_segments(), timeout_s=constants.STALL_SAMPLE_S / 2)
+
+
+@contextmanager
+def lose_entries(gateway: NamespaceHost) -> Iterator[SystemQueries]:
+    """Empties the conntrack table of a gateway with the manual's setting for unknown connections."""
+    gateway.run("sysctl", "-qw", "net.netfilter.nf_conntrack_tcp_loose=0")
+    with closing(NftablesTable()) as table, closing(SystemQueries(pytest.fail, table)) as queries:
+        queries.change_entries(list_entries(), [])
+        try:
+            yield queries
+        finally:
+            gateway.run("sysctl", "-qw", "net.netfilter.nf_conntrack_tcp_loose=1")

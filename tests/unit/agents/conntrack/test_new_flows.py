@@ -224,3 +224,13 @@ def test_closed_connection_is_not_written_unless_it_may_have_a_record(role, is_s
     gateway.remote_flows.is_synced = is_synced
     gateway.local_flows.on_entry(CLOSED)
     assert bool(gateway.flush()) is is_written
+
+
+@pytest.mark.parametrize("gateway_kind", ["pair", "routed", "without services"])
+def test_guessed_entry_is_shared_only_after_its_backend_has_responded(gateway_kind):
+    gateway = create_gateway(return_addresses=frozenset([bytes(4)] * (gateway_kind == "routed")))
+    gateway.local_flows.removals.has_services = gateway_kind != "without services"
+    gateway.local_flows.on_entry(TCP._replace(status=0x28))
+    assert bool(gateway.flush()) == (gateway_kind != "pair")
+    gateway.local_flows.on_entry(TCP._replace(status=0x2A))
+    assert gateway.flush()

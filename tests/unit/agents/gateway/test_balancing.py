@@ -49,8 +49,9 @@ def test_gateways_of_all_releases_choose_the_same_backends() -> None:
 def test_update_contains_only_the_service_that_changed() -> None:
     web = {"web": plan_service("tcp", ["192.0.2.1:443"], {str(FIRST): 1})}
     before = build_ruleset({**PLAN, **web})
-    assert render_changes(build_ruleset({"db": plan_service("tcp", [FRONTEND], {str(THIRD): 1}), **web}), before) == ""
-    after = build_ruleset({"db": plan_service("tcp", [FRONTEND], {}), **web})
+    swapped = plan_service("tcp", [FRONTEND], {str(FIRST): 1}, ending=[str(SECOND)])
+    assert render_changes(build_ruleset({"db": swapped, **web}), before) == ""
+    after = build_ruleset({"db": plan_service("tcp", [FRONTEND], {}, kept=[str(FIRST), str(SECOND)]), **web})
     assert {line.split()[4] for line in render_changes(after, before).splitlines()} == {"ipv4_db", "tcp_ipv4_db"}
     assert render_changes(after, after) == ""
 
