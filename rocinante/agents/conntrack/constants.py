@@ -94,6 +94,8 @@ WATCH_LAG_S_MAX: Final = 6.0
 """Maximum delay before a live watch delivers a write. It follows from the 5 s limit on writing one batch."""
 SAVED_CUTS_MAX: Final = 65_536
 """Maximum number of cut record IDs in the saved state."""
+SAVED_FLOWS_MAX: Final = 65_536
+"""Maximum number of flow keys in the saved state."""
 ENDED_FLOW_TIMEOUT_S: Final = 30
 """Timeout set on a local conntrack entry after its flow has ended on another gateway."""
 UNACKNOWLEDGED_TIMEOUT_S: Final = 300

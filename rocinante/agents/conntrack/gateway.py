@@ -36,7 +36,12 @@ from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import HostAddresses, ReplicationScope, VirtualAddressTracker
 from rocinante.agents.conntrack.role_switch import RoleSwitch
 from rocinante.agents.conntrack.roles import GatewayRole, InstallMode
-from rocinante.agents.conntrack.saved_state import ConntrackSavedState, SavedStateStore, collect_cut_record_ids
+from rocinante.agents.conntrack.saved_state import (
+    ConntrackSavedState,
+    SavedStateStore,
+    collect_cut_record_ids,
+    collect_recent_keys,
+)
 from rocinante.agents.conntrack.sharing_policy import SharingPolicy
 from rocinante.agents.conntrack.sysctl import ConntrackWarningReporter, KernelTimeouts
 from rocinante.agents.conntrack.table_scanner import TableScanner
@@ -44,7 +49,6 @@ from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
 from rocinante.agents.flow_watcher import FlowChangeSource, Pollable
 from rocinante.agents.probe import ClusterProbe
 from rocinante.agents.writer import ClusterWriter
-from rocinante.flows.value import times_ms
 
 
 class Gateway:
@@ -291,13 +295,19 @@ class Gateway:
         """Saves the state for the next agent process on this host."""
         if self._state_store is None or not self._scanner.has_scanned:
             return
+        address_age_s = self._roles.addresses.get_virtual_address_age_s() if self._scope.held_virtual else inf
+        is_new_holder = address_age_s <= constants.WATCH_LAG_S_MAX
         if self._cluster.is_receiving:
             lag_s = constants.WATCH_LAG_S_MAX
-            if self._scope.holds_all_virtual_addresses and self._roles.addresses.get_virtual_address_age_s() > lag_s:
+            if self._scope.holds_all_virtual_addresses and not is_new_holder:
                 lag_s = 0.0  # no other gateway writes these flows
             self._synced_until_ms = self._table.now_ms - int(1000 * lag_s)
         has_all = self._traffic.role.installs_flows and not self._traffic.role.is_standby
         has_all = has_all and not (self._flow_installer.is_installing or self._flow_installer.has_failed_installs)
+        recent: frozenset[bytes] = frozenset()
+        # A recent record's time does not show whether it had arrived. The list takes a pass over all flows.
+        if has_all and self._roles.is_active and (is_final or is_new_holder):
+            recent = collect_recent_keys(self._table.flows.values(), self._synced_until_ms)
         self._state_store.save(
             ConntrackSavedState(
                 alive_ms=self._table.now_ms,
@@ -308,6 +318,8 @@ class Gateway:
                 staying=self._scope.static_addresses,
                 cuts=collect_cut_record_ids(self._remote_flows) if is_final else None,
                 home=self._remote_flows.local_datacenter,
+                held_since_s=max(self._monotonic() - address_age_s, 0.0),
+                recent=recent,
             )
         )
 
@@ -555,5 +567,5 @@ class Gateway:
         ):
             return
         for key, value in list(self._flow_installer.iter_missing_flows()):
-            if times_ms(value)[1] <= saved_state.known_ms and not self._remote_flows.is_from_other_datacenter(key):
+            if saved_state.had_entry(key, value) and not self._remote_flows.is_from_other_datacenter(key):
                 self._local_flows.removals.handle_missing_flow(key, value)

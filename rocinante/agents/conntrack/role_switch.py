@@ -66,7 +66,7 @@ class RoleSwitch:
         self.addresses.detect_static_addresses(now_s, at_start=True)
         if scope.held_virtual:
             age_s = self.addresses.get_virtual_address_age_s()
-            if self.saved_state is not None and now_s - age_s > self.saved_state.alive_s:
+            if self.saved_state is not None and not self.saved_state.has_kept_addresses(now_s - age_s):
                 self.saved_state = None  # other gateways carried the traffic while no agent was running
             self._new_flows.was_sole_forwarder = (
                 self.saved_state is not None and self.saved_state.has_all and scope.holds_all_virtual_addresses

@@ -6,18 +6,25 @@ identifies the conntrack table, because every boot and every network namespace h
 
 import socket
 import sys
+from collections.abc import Iterable
 from dataclasses import asdict, dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from rocinante.agents.conntrack.constants import SAVED_CUTS_MAX
+from rocinante.agents.conntrack.constants import SAVED_CUTS_MAX, SAVED_FLOWS_MAX, WATCH_LAG_S_MAX
+from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.state_file import AgentStateStorage
+from rocinante.flows.layout import STATE_OFFSET
+from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import times_ms
 
 _BOOT_ID_PATH: Final = Path("/proc/sys/kernel/random/boot_id")
 _SO_NETNS_COOKIE: Final = 71
 """Socket option that returns the ID of the network namespace (Linux 5.14 and later)."""
+_SAME_TIME_S: Final = 0.1
+"""Maximum difference between two readings of the time at which an address was added."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +47,22 @@ class ConntrackSavedState:
     """IDs of the cut records that the agent had when it stopped. None if it was killed or had too many."""
     home: str = ""
     """The gateway's datacenter, or "" if unknown."""
+    held_since_s: float = 0.0
+    """Time at which the host got the virtual addresses that it held, in seconds since boot, or 0."""
+    recent: frozenset[bytes] = frozenset()
+    """Keys of the open flows that the kernel had, and whose records are newer than `known_ms`."""
+
+    def has_kept_addresses(self, held_since_s: float) -> bool:
+        """Returns whether virtual addresses that the host has held since this time are those that the previous agent
+        had. The time is an upper bound, so it can follow the stop of an agent that had only just taken over."""
+        return held_since_s <= max(self.alive_s, self.held_since_s + _SAME_TIME_S)
+
+    def had_entry(self, key: bytes, value: bytes) -> bool:
+        """Returns whether a kernel that had all flows had the one of this record."""
+        updated_ms = times_ms(value)[1]
+        if key in self.recent:  # the agent may have written it once more before it was killed
+            return updated_ms <= self.alive_ms + 1000 * WATCH_LAG_S_MAX
+        return updated_ms <= self.known_ms
 
     def had_cut_record(self, key: bytes, value: bytes) -> bool:
         """Returns whether the previous agent had received this record of a cut (terminated) connection and had
@@ -57,6 +80,13 @@ def collect_cut_record_ids(remote_flows: RemoteFlows) -> frozenset[bytes] | None
     keys = remote_flows.get_cut_keys()
     ids = (make_record_id(key, remote_flows.get(key) or b"") for key in keys)
     return frozenset(ids) if len(keys) <= SAVED_CUTS_MAX else None
+
+
+def collect_recent_keys(flows: Iterable[LocalFlow], known_ms: int) -> frozenset[bytes]:
+    """Returns the keys of up to `SAVED_FLOWS_MAX` open flows that were updated after `known_ms`."""
+    known = known_ms.to_bytes(8)
+    recent = (flow.key for flow in flows if flow.value[8:16] > known and flow.value[STATE_OFFSET] not in CLOSED_STATES)
+    return frozenset(islice(recent, SAVED_FLOWS_MAX))
 
 
 class SavedStateStore:
@@ -79,6 +109,8 @@ class SavedStateStore:
                 staying=frozenset(map(bytes.fromhex, data.get("staying", ()))),
                 cuts=cuts,
                 home=str(data.get("home", "")),
+                held_since_s=float(data.get("held_since_s", 0.0)),
+                recent=frozenset(map(bytes.fromhex, data.get("recent", ()))),
             )
             return state if data["table"] == self._table_id else None
         except ValueError, KeyError, TypeError:

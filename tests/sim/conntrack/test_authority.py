@@ -316,6 +316,45 @@ def test_only_a_long_standing_master_is_sure_to_have_received_every_write(monkey
     assert get_lag_s(gateways.second) == WATCH_LAG_S_MAX
 
 
+@pytest.mark.parametrize("has_begun_here", [False, True], ids=["copy", "original"])
+@pytest.mark.parametrize(("ending", "held_s"), [("stop", 0.5), ("stop", 3), ("end", 3)])
+def test_connection_that_closes_after_a_new_master_has_lost_its_agent_ends(monkeypatch, ending, held_s, has_begun_here):
+    gateways = Gateways(monkeypatch, has_vrrp=True, has_services=False, idle_s=0.5)
+    master = gateways.second
+    for host in gateways.hosts:
+        host.set_active(host is master)
+    if has_begun_here:
+        gateways.ends = EndpointPair(TCP, (CLIENT, 20_001), (SERVER, 80))
+        gateways.key = get_flow_key(gateways.ends)
+        assert gateways.exchange(master, SYN, 0)
+    gateways.wait(held_s)
+    getattr(master.agent, ending)()
+    gateways.exchange(master, RST | ACK, 0)
+    gateways.wait(20)
+    gateways.start_agent(master)
+    gateways.wait(5)
+    assert master not in gateways.list_holders()
+    gateways.assert_ended()
+
+
+def test_record_that_arrives_after_a_new_master_has_lost_its_agent_is_installed(monkeypatch):
+    gateways = Gateways(monkeypatch, has_vrrp=True, has_services=False, idle_s=0.5)
+    former, master = gateways.first, gateways.second
+    former.agent.client.set_reachable(False)
+    gateways.ends = EndpointPair(TCP, (CLIENT, 20_001), (SERVER, 80))
+    assert gateways.exchange(former, SYN, 0)
+    gateways.wait(0.1)
+    for host in gateways.hosts:
+        host.set_active(host is master)
+    gateways.wait(2)
+    master.agent.stop()
+    former.agent.client.set_reachable(True)
+    gateways.wait(20)
+    gateways.start_agent(master)
+    gateways.wait(5)
+    assert gateways.exchange(master)
+
+
 def test_gateway_without_virtual_addresses_may_lack_recent_writes_and_all_of_an_outage(monkeypatch):
     gateways = Gateways(monkeypatch, idle_s=20)
     assert get_lag_s(gateways.first) == WATCH_LAG_S_MAX

@@ -282,6 +282,27 @@ def test_restarted_agent_keeps_live_flows_and_removes_closed_ones(
     assert len(dump_table()) == 2
 
 
+def test_connection_that_ends_after_a_new_master_has_stopped_its_agent_does_not_return(
+    flow_server: FlowServer, external_client: CtnetlinkClient, tmp_path: Path
+) -> None:
+    scope = ReplicationScope(frozenset({parse_address("10.1.0.77", "")}))
+    surviving, ending, copied = make_entries(3)
+    flow_server.client.flows.put(remote_record(copied))
+    try:
+        with run_agent(flow_server, tmp_path, scope=scope) as agent:
+            subprocess.run(["ip", "address", "add", "10.1.0.77/32", "dev", "lan0"], check=True)
+            wait_until(lambda: dump_table() and not agent.gateway.is_taking_over, "the takeover has finished")
+            external_client.create([surviving, ending])
+            flow_server.wait_for(lambda texts: len(texts) == 3)
+        external_client.delete([ending, copied])
+        with run_agent(flow_server, tmp_path, scope=scope) as agent:
+            wait_until(lambda: not agent.gateway.is_taking_over, "all flows are installed")
+            assert [item[:4] for item in dump_table()] == [surviving[:4]]
+            flow_server.wait_for(lambda texts: len(texts) == 1)
+    finally:
+        subprocess.run(["ip", "address", "delete", "10.1.0.77/32", "dev", "lan0"], check=True)
+
+
 def make_cut_record(source: FlowRecord) -> FlowRecord:
     now_ms = int(time.time() * 1000)
     return unpack_record(source.original.key(), cut_record(*pack_key_value(source), now_ms, now_ms, 60_000))
