@@ -93,8 +93,9 @@ vrrp_script has_the_flows {{
 }}
 vrrp_script must_keep_address {{
  script "/usr/bin/sh -c 'ip -o address show to {address} | grep -q . && \
-! /usr/bin/curl -fs -m 0.5 --unix-socket {control} http://agent/replicated'"
+! /usr/bin/curl -fs -m 2 --unix-socket {control} http://agent/replicated'"
  interval 1
+ timeout 3
  fall 3
  weight 154
  init_fail

@@ -4,6 +4,7 @@ import os
 import signal
 import socket
 import struct
+import time
 
 import pytest
 
@@ -13,12 +14,13 @@ from tests.e2e.layer4.own_packets import list_disturbed, record_own_packets
 from tests.e2e.layer4.pair_lab import BACKENDS, PairLab, read_log
 from tests.e2e.layer4.sites import RESET_TIMEOUT_S, TIMEOUT_S
 from tests.e2e.layer4.surroundings import REALISTIC
-from tests.support.keepalived import count_takeovers, has_script_failed, read_priority
+from tests.support.keepalived import PRIORITY_MAX, count_takeovers, has_script_failed, read_priority
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, requires("ip", "nft", "keepalived", "curl", "conntrack")]
 
 SOURCES = pair_lab.SOURCES[:12]
+SLOW_PAUSE_S, SLOW_ROUNDS = 0.9, 8
 
 
 def isolate(host, interfaces):
@@ -127,6 +129,28 @@ def test_only_a_client_whose_connection_is_gone_for_good_is_reset(directory):
         first.host.run_ip_batch("route delete blackhole 10.9.0.1")
         lab.wait_until_healthy()
         late.assert_works()
+
+
+def test_slow_agent_does_not_claim_the_address_and_a_hung_one_keeps_it(directory):
+    with PairLab(directory) as lab:
+        first, second = lab.boot_both()
+        takeovers = count_takeovers(read_log(second))
+        settled_log = read_log(first)
+        try:
+            for _ in range(SLOW_ROUNDS):  # the pauses are the fault, and fall on every phase of keepalived's interval
+                first.agent.send_signal(signal.SIGSTOP)
+                time.sleep(SLOW_PAUSE_S)
+                first.agent.send_signal(signal.SIGCONT)
+                assert first.is_ready
+                time.sleep(SLOW_PAUSE_S / 4)
+            assert "VRRP_Script(must_keep_address) succeeded" not in read_log(first).removeprefix(settled_log)
+            first.agent.send_signal(signal.SIGSTOP)
+            lab.wait_for("keepalived misses the agent", lambda: has_script_failed(read_log(first), "has_the_flows"))
+            assert read_priority(read_log(first)) == PRIORITY_MAX
+        finally:
+            first.agent.send_signal(signal.SIGCONT)
+        lab.wait_until_settled()
+        assert count_takeovers(read_log(second)) == takeovers
 
 
 def test_udp_clients_leave_the_backends_of_a_replaced_service(directory):
