@@ -19,12 +19,11 @@ from rocinante.net.messages import (
 )
 from rocinante.net.metadata import (
     Headers,
-    NotGrpcError,
     encode_metadata,
     encode_status_message,
-    parse_request_headers,
     reason_metadata,
 )
+from rocinante.net.request_headers import NotGrpcError, parse_request_headers
 from rocinante.net.server_events import CallCanceled, CallStarted, ClientHalfClosed
 
 _ACCEPT_ENCODING_HEADER: Final = (b"grpc-accept-encoding", ",".join(ENCODINGS).encode())

@@ -24,7 +24,7 @@ SLOW_LIBRARIES = {"asyncio", "cryptography", "httpx", "numpy", "pydantic", "rich
 UNUSED_PARTS = {
     "google.protobuf.text_format", "shutil", "ssl", "subprocess", "traceback", "typer.completion", "urllib.parse",
     "encodings.idna", "logging", "rocinante.client.types", "rocinante.formats.datacenter_links",
-    "ipaddress", "rocinante.net.server_events", "signal",
+    "ipaddress", "rocinante.net.authority", "rocinante.net.request_headers", "rocinante.net.server_events", "signal",
 }  # fmt: skip
 COUNTING_PROGRAM = f"""
 import re, sys

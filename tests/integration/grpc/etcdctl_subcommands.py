@@ -103,7 +103,7 @@ def run_all_subcommands(
 ) -> None:
     with tempfile.TemporaryDirectory() as directory:
         # If the endpoint has a scheme, etcdctl 3.4 also includes it in the server name of its requests (see
-        # `net/http2_ngh2.py`).
+        # `net/authority.py`).
         variables = {"endpoint": f"http://127.0.0.1:{server.port}", "other": f"127.0.0.1:{mirror_server.port}"}
         _run_steps(program, variables | {"own": f"{node.member.id:x}", "file": f"{directory}/etcd.db"}, mirror)
 

@@ -4,7 +4,7 @@ import pytest
 
 from rocinante.net import constants
 from rocinante.net.messages import GrpcCallError
-from rocinante.net.metadata import parse_request_headers
+from rocinante.net.request_headers import parse_request_headers
 
 COMMON = ((b":method", b"POST"), (b":path", b"/a/B"), (b"content-type", b"application/grpc"))
 
