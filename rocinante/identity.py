@@ -14,7 +14,7 @@ from rocinante.limits import HOST_CHARACTERS_MAX, NAME_BYTES_MAX
 NAME_FORMAT: Final = f"letters, digits, '.', '_' and '-' (at most {NAME_BYTES_MAX} characters)"
 """A description of the names that `is_valid_name` accepts, for error messages."""
 _NAME_FORMAT: Final = r"[A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?"
-_DNS_LABEL_PATTERN: Final = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?")
+_DNS_LABEL_PATTERN: Final = r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"
 _NUMERIC_LABEL_PATTERN: Final = r"[0-9]+|0x[0-9a-f]*"
 _OCTETS: Final = frozenset(map(str, range(256)))
 JSON_SAFE_INT_MAX: Final = 2**53
@@ -80,7 +80,7 @@ def _host_name_error(name: str) -> str:
     labels = name.split(".")
     if re.fullmatch(_NUMERIC_LABEL_PATTERN, labels[-1]):  # the resolver would read 10.1 as 10.0.0.1
         return "is not a valid IP address, and a host name must not end with a numeric label"
-    if not all(map(_DNS_LABEL_PATTERN.fullmatch, labels)):
+    if not all(re.fullmatch(_DNS_LABEL_PATTERN, label) for label in labels):
         return "is not an IP address or a host name (labels of 1 to 63 letters, digits, '-' and '_')"
     return ""
 

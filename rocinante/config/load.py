@@ -48,9 +48,10 @@ _DATACENTER_KEYS: Final = ("name", "controllers", "tokenFile")
 _DEFAULT_ACCESS_FILE: Final = "access.yaml"
 _ENDPOINT_KEYS: Final = ("address", "port")
 UNQUOTED_IPV6_HINT: Final = 'put an IPv6 address and its port in quotes, such as "[2001:db8::5]:8000"'
-_UNQUOTED_IPV6_PATTERN: Final = re.compile(r"(?<![^\s\[,])\[[0-9A-Fa-f]{0,4}:[0-9A-Fa-f:.]{1,44}\]:\d")
+_UNQUOTED_IPV6_PATTERN: Final = r"(?<![^\s\[,])\[[0-9A-Fa-f]{0,4}:[0-9A-Fa-f:.]{1,44}\]:\d"
 _OFF: Final = "off"
 _MERGE_TAG: Final = "tag:yaml.org,2002:merge"
+_IMPLICIT_TAGS: Final = ("tag:yaml.org,2002:null", "tag:yaml.org,2002:bool", _MERGE_TAG)
 
 
 def load_config(path: str | Path) -> tuple[model.ClusterConfig, list[str]]:
@@ -67,7 +68,17 @@ def load_config(path: str | Path) -> tuple[model.ClusterConfig, list[str]]:
     return config, problems.warnings
 
 
-class _BoundedYamlLoader(Composer, CParser, Resolver):
+class TagResolver(Resolver):
+    """Recognizes only nulls, booleans and merge keys. Each option parses its own number, so YAML's patterns for numbers
+    and dates would only cost time."""
+
+    yaml_implicit_resolvers = {  # noqa: RUF012  # declared by PyYAML
+        first_character: [(tag, pattern) for tag, pattern in resolvers if tag in _IMPLICIT_TAGS]
+        for first_character, resolvers in Resolver.yaml_implicit_resolvers.items()
+    }
+
+
+class _BoundedYamlLoader(Composer, CParser, TagResolver):
     """Parses with libyaml, because PyYAML's own parser takes many seconds for thousands of services or limits. Limits
     the number and depth of nodes, and never constructs objects.
 
@@ -76,7 +87,7 @@ class _BoundedYamlLoader(Composer, CParser, Resolver):
     def __init__(self, text: str, nodes_max: int) -> None:
         CParser.__init__(self, text)
         Composer.__init__(self)
-        Resolver.__init__(self)
+        TagResolver.__init__(self)
         self.nodes_max = nodes_max
         self.nodes = 0
         self.depth = 0
@@ -203,7 +214,7 @@ def _whitespace_hint(text: str, line: int) -> str:
 def _ipv6_hint(text: str, line: int) -> str:
     """Returns a hint if the given line has an IPv6 endpoint whose brackets YAML reads as a list, or ""."""
     lines = text.split("\n")[line - 1 : line]
-    return f" ({UNQUOTED_IPV6_HINT})" if any(map(_UNQUOTED_IPV6_PATTERN.search, lines)) else ""
+    return f" ({UNQUOTED_IPV6_HINT})" if any(re.search(_UNQUOTED_IPV6_PATTERN, text) for text in lines) else ""
 
 
 def option_location(path: Path, *keys: str) -> str:

@@ -19,11 +19,11 @@ from rocinante.config import constants
 from rocinante.errors import ConfigError
 from rocinante.identity import NAME_FORMAT, is_ip, is_valid_name, normalize_address
 
-_HOST_PATTERN: Final = re.compile(r"(?=.{1,253}$)[A-Za-z0-9_](?:[A-Za-z0-9._-]*[A-Za-z0-9])?")
+_HOST_PATTERN: Final = r"(?=.{1,253}$)[A-Za-z0-9_](?:[A-Za-z0-9._-]*[A-Za-z0-9])?"
 _INTEGER_PATTERN: Final = re.compile(r"[-+]?[0-9](?:_?[0-9]){0,17}")
 _MULTICAST_FIRST_OCTETS: Final = range(224, 240)
 _QUOTED_CHARACTERS_MAX: Final = 60
-_SECRET_PATH_PATTERN: Final = re.compile(r"artifact\.cluster\.(auth|tls\.key|datacenters.*\.tokenFile)(\.|$)")
+_SECRET_PATH_PATTERN: Final = r"artifact\.cluster\.(auth|tls\.key|datacenters.*\.tokenFile)(\.|$)"
 """The options where a token or a private key may be pasted in place of a path. Errors never quote their values."""
 _SECRET_CHARACTERS_MIN: Final = 16
 """The length of the shortest token. A shorter unknown key is a misspelling, and can be quoted."""
@@ -149,7 +149,7 @@ class ConfigSection:
     def _describe_value(self, key: str) -> str:
         """Describes the value of a key for an error message, without quoting what may be a secret."""
         node = self._values[key]
-        if isinstance(node, yaml.ScalarNode) and _SECRET_PATH_PATTERN.match(self.key_path(key)):
+        if isinstance(node, yaml.ScalarNode) and re.match(_SECRET_PATH_PATTERN, self.key_path(key)):
             return "another value (not shown, because it may be a secret)"
         return describe_yaml_node(node)
 
@@ -159,7 +159,7 @@ class ConfigSection:
         for key in self._values:
             if key not in known:
                 hint = format_spelling_hint(key, known) or f", expected one of {', '.join(known)}"
-                is_secret = len(key) >= _SECRET_CHARACTERS_MIN and _SECRET_PATH_PATTERN.match(self.path)
+                is_secret = len(key) >= _SECRET_CHARACTERS_MIN and re.match(_SECRET_PATH_PATTERN, self.path)
                 path = self.path if is_secret else self.key_path(quote_value(key)[1:-1])
                 self.problems.add_error(self.key_line(key), path, f"unknown key{hint}")
 
@@ -430,7 +430,7 @@ def _scalar_text(node: yaml.Node) -> str | None:
 
 def _parse_host(text: str) -> str:
     """Validates and lowercases a host name or IP address. Raises ValueError."""
-    if not (is_ip(text) or _HOST_PATTERN.fullmatch(text)):
+    if not (is_ip(text) or re.fullmatch(_HOST_PATTERN, text)):
         raise ValueError
     return text.lower()
 
