@@ -15,8 +15,9 @@ from typing import Any, Final
 
 import typer
 
+from rocinante.cli import PROGRAM
 from rocinante.cli.help import collect_help_sections
-from rocinante.cli.main import PROGRAM, SUBCOMMANDS, app, run
+from rocinante.cli.main import SUBCOMMANDS, app, run
 from rocinante.version import __version__
 
 EXIT_STATUS: Final = (

@@ -8,8 +8,9 @@ closes."""
 import signal
 import sys
 
-__all__ = ["RELOADABLE_COMMANDS", "STARTS_WITH_SIGHUP_BLOCKED", "unblock_sighup"]
+__all__ = ["PROGRAM", "RELOADABLE_COMMANDS", "STARTS_WITH_SIGHUP_BLOCKED", "unblock_sighup"]
 
+PROGRAM = "rocinante"
 RELOADABLE_COMMANDS = frozenset({"node", "pod"})
 """Subcommands that start with SIGHUP blocked and unblock it after installing their reload handler."""
 

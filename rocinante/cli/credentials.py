@@ -50,7 +50,7 @@ def find_credentials(config: ClusterConfig | None, endpoints: Collection[str], *
     authority = _find_authority(config, is_local=is_local, is_listed=is_listed)
     if authority and CACERT_ENV_VAR not in os.environ:
         found[CACERT_ENV_VAR] = str(authority)
-    trusted = (found | os.environ).get(CACERT_ENV_VAR)
+    trusted = os.environ.get(CACERT_ENV_VAR, found.get(CACERT_ENV_VAR))
     if trusted:
         is_own_cluster = is_listed or (authority is not None and _trusts_only(Path(trusted), authority))
         found |= _find_required_certificate(config)

@@ -13,7 +13,7 @@ from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, NamedTuple, Union, get_args, get_origin, get_type_hints
 
-_NUMBER_PATTERNS: Final = {int: re.compile(r"[0-9]{1,18}"), float: re.compile(r"[0-9]{1,18}(\.[0-9]+)?")}
+_NUMBER_PATTERNS: Final = {int: r"[0-9]{1,18}", float: r"[0-9]{1,18}(\.[0-9]+)?"}
 
 
 class ParameterDeclaration(NamedTuple):
@@ -83,7 +83,7 @@ def _convert_plain_value(declared: ParameterDeclaration, value: Any) -> Any:
         return items if items and None not in items else None
     if kind is Path and isinstance(value, str | Path):
         return Path(value) if os.access(value, os.R_OK) or not os.access(value, os.F_OK) else None
-    if kind in _NUMBER_PATTERNS and _NUMBER_PATTERNS[kind].fullmatch(str(value)):
+    if kind in _NUMBER_PATTERNS and re.fullmatch(_NUMBER_PATTERNS[kind], str(value)):
         number = kind(value)
         is_too_small = declared.minimum is not None and number < declared.minimum
         return None if is_too_small or (declared.maximum is not None and number > declared.maximum) else number

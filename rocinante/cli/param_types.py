@@ -80,6 +80,8 @@ def integer_parser(minimum: int = 0, maximum: int = COUNT_MAX) -> Callable[[obje
     """Returns a parser for decimal or hexadecimal (0x) integers from `minimum` to `maximum`."""
 
     def parse_bounded_integer(value: object) -> int:
+        if type(value) is int and minimum <= value <= maximum:  # a default needs no pattern
+            return value
         text = str(value).strip()
         match = re.fullmatch(_INTEGER_PATTERN, text[:_DIGITS_MAX])
         if match is None:

@@ -7,8 +7,9 @@ from typing import Any
 
 import typer
 
+from rocinante.cli import PROGRAM
 from rocinante.cli.help import _COMMAND_ALIASES, collect_help_sections
-from rocinante.cli.main import PROGRAM, SUBCOMMANDS, app
+from rocinante.cli.main import SUBCOMMANDS, app
 from tests.tools.reference.markdown import (
     ROOT,
     Row,
