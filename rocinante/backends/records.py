@@ -272,7 +272,7 @@ def _split_report(report: BalancerReport) -> Iterator[bytes]:
     del message.entries[:]
     sightings = report.readiness.window.sightings or b""
     step = (FLOW_APPLICATION_DATA_BYTES_MAX - header_bytes - _ENTRY_OVERHEAD_BYTES) // SIGHTING_BYTES * SIGHTING_BYTES
-    for start in range(0, len(sightings), step or SIGHTING_BYTES):
+    for start in range(0, len(sightings), step):
         message.readiness.window.sightings = sightings[start : start + step]
         yield message.SerializeToString()
 

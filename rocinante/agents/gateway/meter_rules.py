@@ -90,7 +90,8 @@ def render_meter(plan: Plan, samplings: Mapping[str, int], paths: ReturnPaths) -
                 lines += _declare_sample_chain(header, direction, sampling)
             rules = list(_build_dispatch_rules(plan, samplings, direction, size))
             if direction is _RESPONSES:
-                rules += _build_routed_rules(paths, size)
+                # The gateway's own packets for a connection that was cut have no entry.
+                rules = [*_build_routed_rules(paths, size), "ct state invalid,untracked accept", *rules]
             lines += _declare_chain(f"{direction.name}_{header}", f"type filter hook {direction.hook}", *rules)
     return "\n".join([f"{DELETION}table inet {TABLE_NAME} {{", *lines, "}", ""])
 

@@ -41,7 +41,9 @@ class _Judgment:
         self._regular = frozenset(filter(self._was_regular, followed))
         self._fates = {item: self._find_fate(item) for item in followed}
         later = [item for item in connections if item.first_s > leg.start_s and not item.is_udp]
-        self._woken = {item: self._find_fate(item) for item in later if item.opened_s == NEVER}
+        # A lone reset responds to a forged packet, or to a gateway that ends a connection which was cut earlier.
+        woken = (item for item in later if item.opened_s == NEVER and item.packet_s > NEVER)
+        self._woken = {item: self._find_fate(item) for item in woken}
         """The older connections that were idle before the move, so that their old path is unknown."""
         self._new = [item for item in later if item.opened_s > held_until_s]
 

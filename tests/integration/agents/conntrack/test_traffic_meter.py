@@ -129,6 +129,15 @@ def test_reset_in_response_to_a_segment_is_a_rejection(host):
     assert Event.CLOSE not in host.read_events()
 
 
+def test_response_without_an_entry_is_the_gateways_own(host):
+    client, server = host.connect()
+    host.meter.start(PLAN, ALL)
+    host.namespace.run("nft", "table inet own { chain a { type filter hook output priority raw; notrack; }; }")
+    send(server, client)
+    host.wait_for(Event.REQUEST)
+    assert Event.RESPONSE not in host.read_events()
+
+
 @pytest.mark.parametrize("is_released", [False, True])
 def test_syn_is_held_until_an_older_connection_has_passed(host, is_released):
     client, server = host.connect()

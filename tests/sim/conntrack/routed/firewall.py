@@ -90,7 +90,7 @@ class BalancingKernel(KernelModel):
                 if not item.flags & RST:
                     self.busy_since = self.busy_since if self.now() < self.packet_at + 0.9 else self.now()
                     self.packet_at = self.now()
-                if self.meter:
+                if self.meter and (item is packet or item.destination != packet.source):
                     self.meter.record(item, is_request=item is packet)
         return result
 

@@ -182,6 +182,10 @@ def test_idle_connections_are_a_fault_if_most_break(broken, working, is_fault):
     assert count(finding) == {"reset": broken}
 
 
+def test_resets_without_another_packet_are_no_fault():
+    assert Timeline().add(5, target=[([7], (Event.REJECTION,))]).judge().verdict is Verdict.IDLE
+
+
 @pytest.mark.parametrize(
     ("packets", "is_fault"),
     [
