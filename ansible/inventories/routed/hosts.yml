@@ -1,5 +1,6 @@
 ---
 # Two routed datacenters, each with its own cluster, gateways and MQTT brokers. Connections survive a move between them.
+# The routers need a WAN and a backup path for it, such as a tunnel between their uplinks (docs/ansible/gateways.md).
 # The addresses are reserved for documentation: the playbooks refuse to run until you replace them.
 all:
   vars:
