@@ -5,6 +5,7 @@
 - the state of every balancer and link of the service is known;
 - the cluster has the connections or sessions of the lost balancers, and no successor leaves them out;
 - no remaining balancer may get traffic that it could not serve, also because its settings differ;
+- the network passes the successors' packets with the return addresses of the lost gateways, unchanged;
 - no connection broke when the place was last moved;
 - the *successors* have a usable backend, and reach those of the lost balancers. They are the ready balancers of the
   same datacenter, or else those of the others.
@@ -264,6 +265,9 @@ class _Fleet:
         for address in self._list_used_backends(members) if any(site.failing for site in successors) else ():
             failing = _take((site.failing.get(address, ()) for site in successors), lost, 1)
             faults += [f"{item} cannot use the backend {address}" for item in failing]
+        for member in members:
+            remaining = (item for site in successors for item in site.ready if item not in lost)
+            faults += islice(member.list_path_faults(remaining), 1)
         if not successors:
             faults += map(Member.describe_state, _take((site.unavailable for site in sites.values()), lost))
             evacuated = _take((site.evacuated for site in sites.values()), lost)

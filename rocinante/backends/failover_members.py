@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from rocinante.backends import records
 from rocinante.backends.evacuation.records import names_host
 from rocinante.backends.index import Balancer
-from rocinante.backends.readiness import NOT_REPORTED, LeftOut, Readiness
+from rocinante.backends.readiness import NOT_REPORTED, LeftOut, Readiness, hash_return_address
 from rocinante.backends.votes import BackendEntry
 from rocinante.formats.agents import AgentView
 from rocinante.formats.duration import format_duration
@@ -50,6 +50,7 @@ class Member:
     """The stored ones of its host and its datacenter."""
     own_state: tuple[BalancerState, str] = BalancerState.UNKNOWN, ""
     """The state and reason that it has apart from them."""
+    return_addresses: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         return f"{self.status.host} in {self.status.datacenter}"
@@ -68,6 +69,13 @@ class Member:
         """Yields the number of the others' connections that it leaves out, with a description."""
         if count := self.left_out.uninstalled:
             yield count, f"{self} does not install {count:,} of the others' connections, because {_FILTERS}"
+
+    def list_path_faults(self, successors: Iterable[Member]) -> Iterator[str]:
+        """Yields a description for each of these gateways whose probes show that it could not continue its flows."""
+        fault = self.readiness.path_fault
+        for item in successors if fault.successors else ():
+            if any(hash_return_address(address) in fault.successors for address in item.return_addresses):
+                yield f"{item} could not continue the connections of {self}: {fault.reason}".removesuffix(": ")
 
     def describe_state(self) -> str:
         state, reason = self.status.state, self.status.reason
@@ -201,4 +209,5 @@ def _build_member(
         is_reporting=not balancer.is_inactive,
         evacuations=stored,
         own_state=own_state,
+        return_addresses=report.return_addresses,
     )

@@ -1,5 +1,6 @@
 """What a balancer reports about its ability to take over from the others, and to be replaced by them."""
 
+import zlib
 from typing import Any, Final, NamedTuple
 
 from rocinante.backends.evacuation.window import TrafficWindow
@@ -8,6 +9,7 @@ from rocinante.pb.v1 import backend_pb2 as pb
 
 _REASON_BYTES_MAX: Final = 200
 _LAGGING_LINKS_MAX: Final = 3
+_BLOCKED_SUCCESSORS_MAX: Final = 16
 """These limits leave room for an entry in each part of a report."""
 _ROUTED_INDEX: Final = 6
 
@@ -23,6 +25,19 @@ class LeftOut(NamedTuple):
     """It carries them, and its filters exclude them."""
     uninstalled: int = 0
     """Other gateways share them, and its filters exclude them."""
+
+
+class PathFault(NamedTuple):
+    """Why other gateways could not continue a gateway's flows, which keep its return address."""
+
+    successors: tuple[int, ...] = ()
+    """The hashes of their return addresses."""
+    reason: str = ""
+    """The cause and the remedy for one of them."""
+
+
+def hash_return_address(address: str) -> int:
+    return zlib.crc32(address.encode())
 
 
 class Readiness(NamedTuple):
@@ -52,6 +67,7 @@ class Readiness(NamedTuple):
     move_phase: str = ""
     """The evacuation, return or drill that it follows."""
     window: TrafficWindow = TrafficWindow()
+    path_fault: PathFault = PathFault()
 
 
 NOT_REPORTED: Final = Readiness()
@@ -73,6 +89,9 @@ def encode_readiness(readiness: Readiness) -> pb.BalancerReport.Readiness | None
     left_out = readiness.left_out._asdict() if any(readiness.left_out) else None
     fields: dict[str, Any] = bounded._asdict() | {"left_out": left_out}
     fields["window"] = readiness.window._asdict() if readiness.window.time_ms else None
+    fault = fields.pop("path_fault")
+    fields["blocked_successors"] = fault.successors[:_BLOCKED_SUCCESSORS_MAX]
+    fields["path_fault"] = fault.reason[: max(_REASON_BYTES_MAX - len(reason), 0)]  # both reasons share the room
     return pb.BalancerReport.Readiness(**fields)
 
 
@@ -92,6 +111,7 @@ def decode_readiness(message: pb.BalancerReport.Readiness) -> Readiness:
         message.is_local,
         message.sync_delay_ms,
         LeftOut._make(getattr(message.left_out, name) for name in LeftOut._fields),
+        path_fault=PathFault(tuple(message.blocked_successors), message.path_fault),
         is_evacuated=message.is_evacuated,
         move_id=message.move_id,
         move_phase=message.move_phase,

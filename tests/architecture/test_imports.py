@@ -188,22 +188,30 @@ def test_layering_exceptions_are_all_used() -> None:
     assert not EXCEPTIONS.keys() - used
 
 
-def test_modules_have_no_runtime_import_cycle() -> None:
-    """Lazy imports count. Imports under `if TYPE_CHECKING:` do not."""
+def assert_no_import_cycle(sources: list[SourceFile], *, counts_typing: bool) -> None:
     modules = {source.module for source in package_sources()}
     graph = {
         source.module: {
             imported_name.qualified_name if imported_name.qualified_name in modules else imported_name.module
             for imported_name in internal_imports(source)
-            if not imported_name.typing_only
+            if counts_typing or not imported_name.typing_only
         }
         - {source.module}
-        for source in package_sources()
+        for source in sources
     }
     try:
         TopologicalSorter(graph).prepare()
     except CycleError as error:
         pytest.fail("import cycle: " + " -> ".join(reversed(error.args[1])))
+
+
+def test_modules_have_no_runtime_import_cycle() -> None:
+    """Lazy imports count. Imports under `if TYPE_CHECKING:` do not."""
+    assert_no_import_cycle(package_sources(), counts_typing=False)
+
+
+def test_gateway_modules_have_no_import_cycle_through_annotations() -> None:
+    assert_no_import_cycle(sources_in_layers({"agents.gateway"}), counts_typing=True)
 
 
 def client_packages() -> set[str]:

@@ -1,14 +1,13 @@
 """A VRRP gateway, a routed gateway and a director, with the real decisions and a fake kernel. The time is virtual."""
 
-import struct
 from dataclasses import dataclass
 
 from rocinante.agents.balancer.fault_file import FaultFile
 from rocinante.agents.balancer.readiness import BgpState
-from rocinante.agents.balancer.serving import PASSED
+from rocinante.agents.balancer.serving import PASSED, Finding
+from rocinante.agents.conntrack.entry import DST_NAT, SEEN_REPLY, TCP, ConntrackEntry
 from rocinante.agents.gateway.announcements import open_route_file
 from rocinante.agents.gateway.announcer import RouteSelector
-from rocinante.agents.gateway.forwarding_check import ForwardingSettings
 from rocinante.agents.gateway.host import GatewayHost
 from rocinante.agents.gateway.return_addresses import KnownReturnAddresses, parse_return_address
 from rocinante.agents.gateway.return_check import ReturnPathCheck
@@ -27,8 +26,6 @@ from tests.support.ipvs_kernel import set_forwarding
 ADDRESSES = ("192.0.2.1", "10.255.0.1", "10.255.0.2")
 LISTEN, OWN, OTHER = map(parse_return_address, ADDRESSES)
 CLIENT = bytes((203, 0, 113, 1))
-REQUESTS = struct.pack("=IB3x", 2, 0)
-"""The kind of an established connection's packets from its client."""
 PLAN = {"db": plan_service("tcp", ["192.0.2.1:80"], {"10.0.0.1:80": 1})}
 
 
@@ -131,7 +128,7 @@ class Gateway(Host):
         self.shared = self.retired = ()
         self.links = []
         self.drops_requests = False
-        self.settings = ForwardingSettings()
+        self.firewall_generation = 0
         self.frozen_routes = set()
         self.is_announcer_running = True
         self.bgp = BgpState.ESTABLISHED
@@ -140,6 +137,7 @@ class Gateway(Host):
         self.stalled = []
         self.resets = []
         self.left_out = {}
+        self.carried_counts = {}
         self.used_return_addresses = frozenset()
         super().__init__(directory)
         self._selector = RouteSelector(open_route_file(self.control), self.now_s, has_routes=False)
@@ -157,7 +155,7 @@ class Gateway(Host):
             virtual_addresses=frozenset([LISTEN] if self.is_vrrp_member else ()),
         )
         addresses = KnownReturnAddresses(self.own, JsonStateFile(self.control.with_name("addresses")))
-        self.upkeep = GatewayUpkeep(self.replication, host, self, addresses, self.return_check, self)
+        self.upkeep = GatewayUpkeep(self.replication, host, self, addresses, self.return_check, self, self)
         return host
 
     def _observe(self):
@@ -175,14 +173,26 @@ class Gateway(Host):
     def list_announced_routes(self):
         return self.frozen_routes
 
-    def read_forwarding_settings(self):
-        return self.settings
+    def read_firewall_generation(self):
+        return self.firewall_generation
 
-    def list_set(self, name):
-        return [REQUESTS + CLIENT] if self.drops_requests and name == "arrived4" else []
+    def list_entries(self, _frontends):
+        return [ConntrackEntry(CLIENT, LISTEN, 50_000, 80, protocol=TCP, status=SEEN_REPLY | DST_NAT)]
 
-    def list_answered_clients(self, _frontends):
-        return {CLIENT}
+    def list_admitting_addresses(self, _version):
+        return ()
+
+    def inject(self, _flow, _kind):
+        return Finding.failed("repair the firewall") if self.drops_requests else PASSED
+
+    def list_set(self, _name):
+        return []
+
+    def find_host_address(self, _destination):
+        return None
+
+    def send_packet(self, _packet):
+        return True
 
     def has_announcer(self):
         return self.is_announcer_running

@@ -9,7 +9,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from rocinante.agents.balancer.serving import Serving, ServingState, get_ip_version
-from rocinante.backends.readiness import LeftOut, Readiness
+from rocinante.backends.readiness import LeftOut, PathFault, Readiness
 from rocinante.backends.settings import ServiceConfig
 from rocinante.formats.failover import BalancerState
 
@@ -55,7 +55,8 @@ class TakeoverFacts(NamedTuple):
     """The zone of the flows that it replicates (`--group`)."""
     sync_delay_ms: int = 0
     left_out: Mapping[str, LeftOut] = {}
-    """By service."""
+    path_faults: Mapping[str, PathFault] = {}
+    """Both are by service."""
 
 
 def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConfig, rules_problem: str) -> Readiness:
@@ -74,6 +75,7 @@ def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConf
         listen_hosts=zlib.crc32(b" ".join(sorted({item.address for item in config.listen}))),
         sync_delay_ms=facts.sync_delay_ms,
         left_out=facts.left_out.get(config.name, LeftOut()),
+        path_fault=facts.path_faults.get(config.name, PathFault()),
     )
 
 

@@ -23,6 +23,8 @@ CT_GET: Final = 0x101
 EXPECTATION_NEW: Final = 0x200
 NO_STATE: Final = 0xFF
 TCP: Final = 6
+PROBE_ZONE: Final = 65_001
+"""The zone of the short-lived entries with which a gateway tests its forwarding. They are no connections."""
 PROTOCOL_OFFSET: Final = 3
 """Offset of the IP protocol number in a flow key."""
 ICMP_ECHO_TYPES: Final = {1: 8, 58: 128}

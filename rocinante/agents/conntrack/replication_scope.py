@@ -12,7 +12,7 @@ from math import inf
 from typing import Protocol
 
 from rocinante.agents.conntrack.constants import ADDRESS_MOVE_WINDOW_S
-from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.entry import PROBE_ZONE, ConntrackEntry
 from rocinante.flows import FlowFilter
 
 _MULTICAST_V4_FIRST_OCTET = 0xE0
@@ -69,7 +69,7 @@ class ReplicationScope:
             return False
         if destination[0] >= _MULTICAST_V4_FIRST_OCTET if len(destination) == 4 else destination[0] == _MULTICAST_V6:
             return False
-        return entry.reply_destination not in self.static_addresses
+        return entry.reply_destination not in self.static_addresses and entry.zone != PROBE_ZONE
 
     def is_routed_elsewhere(self, entry: ConntrackEntry) -> bool:
         """Returns whether the connection's replies go to a virtual address that this host does not hold."""

@@ -8,10 +8,11 @@
 | buckets, ruleset | which client gets which backend; the rules for that |
 | nftables, nftables_socket | their table in the kernel; its netlink messages |
 | return_rules, return_addresses, return_check | the rules for return addresses; the others'; the test of its own |
-| upkeep, upkeep_thread | maintaining those; its thread |
+| upkeep, upkeep_thread, system_queries | maintaining those; its thread; its access to the cluster and the kernel |
 | lost_connections, client_hash | recreating the entries that a takeover has lost; the kernel's hash for that |
 | stalls, unanswered_flows | when a TCP connection is reset without a command; when a UDP flow leaves a dead backend |
-| forwarding_check | whether the host drops its clients' packets |
+| forward_probe, packet_injector | whether the host forwards its services' packets; how it passes its own through |
+| wan_probe, packets | whether the other gateways could continue its flows; the packets of both probes |
 | traffic_meter, meter_rules | the measurements during an evacuation; the rules for them |
 | host | the gateway's facts for `agents/balancer/serving.py` |
 | announcements, announcer | the file with the resulting routes; the process that gives them to a routing daemon |

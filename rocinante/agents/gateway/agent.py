@@ -16,13 +16,15 @@ from rocinante.agents.gateway.data_plane import NftablesDataPlane
 from rocinante.agents.gateway.entry_filter import FilteredTable
 from rocinante.agents.gateway.host import GatewayHost
 from rocinante.agents.gateway.nftables import NftablesTable
+from rocinante.agents.gateway.packet_injector import PacketInjector
 from rocinante.agents.gateway.prerequisites import NO_ANNOUNCER, list_missing_prerequisites, list_return_problems
 from rocinante.agents.gateway.return_addresses import KnownReturnAddresses
 from rocinante.agents.gateway.return_check import ReturnPathCheck
+from rocinante.agents.gateway.system_queries import SystemQueries
 from rocinante.agents.gateway.tcp_reset import ResetSender
 from rocinante.agents.gateway.traffic_meter import NftablesTrafficMeter
 from rocinante.agents.gateway.upkeep import GatewayUpkeep
-from rocinante.agents.gateway.upkeep_thread import SystemQueries, UpkeepThread
+from rocinante.agents.gateway.upkeep_thread import UpkeepThread
 from rocinante.agents.state_file import JsonStateFile
 from rocinante.agents.writer import ClientFlowCluster
 from rocinante.backends.records import CONNTRACK_AGENT
@@ -61,8 +63,10 @@ class BalancingGatewayAgent(ConntrackAgent):
             zone=options.scope.zone,
         )
         self._queries = SystemQueries(lambda: self._cluster.client, table)
+        self._injector = PacketInjector(table)
+        addresses = KnownReturnAddresses(own, storage)
         self._upkeep = GatewayUpkeep(
-            self.gateway, self._host, self._plane, KnownReturnAddresses(own, storage), self._return_check, self._queries
+            self.gateway, self._host, self._plane, addresses, self._return_check, self._queries, self._injector
         )
         self._upkeep_thread = UpkeepThread(self._upkeep)
         self._scope = options.scope
@@ -117,6 +121,7 @@ class BalancingGatewayAgent(ConntrackAgent):
             self._upkeep_thread.stop()
             await super().stop(should_abort)
         finally:
+            self._injector.close()
             self._queries.close()
             self._meter.close()
             self._plane.close()
@@ -132,7 +137,10 @@ class BalancingGatewayAgent(ConntrackAgent):
         self._host.path_problem = next(filter(None, problems), "")
         problems.append(NO_ANNOUNCER if self._upkeep.lacks_announcer else "")
         self._problem = next(filter(None, problems), "")
-        messages = [*missing, *filter(None, problems)]
+        # Such a fault is not this host's, so it stays healthy.
+        reasons = sorted({fault.reason for fault in self._host.path_faults.values()})
+        blocked = (f"another gateway could not continue this one's connections: {reason}" for reason in reasons)
+        messages = [*missing, *filter(None, problems), *blocked]
         for message in messages:
             if message not in self._messages:
                 self._log_line(message)

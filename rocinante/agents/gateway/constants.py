@@ -55,6 +55,11 @@ flow, so it begins to fail at about 55,000."""
 RETURN_TEST_BACKENDS: Final = 8
 """Number of backends whose return path is tested in one round."""
 RETURN_TEST_FAILURES: Final = 3
+FORWARD_PROBE_INTERVAL_S: Final = 2.0
+"""Interval at which a gateway tests its own forwarding, unless its firewall has changed or a packet was dropped."""
+WAN_PROBE_INTERVAL_S: Final = 4.0
+WAN_PROBE_TARGETS: Final = 8
+"""The interval at which a gateway sends probes from the others' return addresses, and the backends that get them."""
 ANNOUNCED_ROUTES_TABLE: Final = 167
 ANNOUNCED_ROUTES_PROTOCOL: Final = 167
 """Identifies the routes of `announce`, so that it deletes no others."""

@@ -8,7 +8,7 @@ from operator import attrgetter
 from typing import Final
 
 from rocinante.agents.conntrack.dump_decoder import ClosedEntries
-from rocinante.agents.conntrack.entry import OFFLOAD, TCP, ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.entry import OFFLOAD, PROBE_ZONE, TCP, ConntrackEntry, ConntrackStatus
 from rocinante.agents.conntrack.idle_time import IdleTime
 from rocinante.agents.conntrack.local_balancer import Route, get_route
 from rocinante.agents.gateway.constants import CARRIED_SAMPLE_SIZE
@@ -52,7 +52,7 @@ class EntryTally:
 
     def add(self, entries: Iterable[ConntrackEntry]) -> None:
         frontends = self._frontends
-        served = [entry for entry in entries if _get_frontend(entry) in frontends]
+        served = [entry for entry in entries if _get_frontend(entry) in frontends and entry.zone != PROBE_ZONE]
         if self.closed is not None:
             self._ports.update(_get_port_use(entry) for entry in served if entry.reply_destination != entry.source)
         opened = [entry for entry in served if entry.tcp_state not in CLOSED_STATES]

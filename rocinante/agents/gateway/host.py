@@ -1,7 +1,7 @@
 """Collects a gateway's facts for `decide_serving` and `decide_readiness`, and publishes the resulting routes.
 Performs no I/O of its own, and takes the time as an argument."""
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts
@@ -23,6 +23,7 @@ from rocinante.agents.gateway.data_plane import NftablesDataPlane
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.agents.state_file import AgentStateStorage
+from rocinante.backends.readiness import PathFault
 
 _FAILED_TEST: Final = "the backends' responses to its return address do not arrive: check its routes"
 
@@ -56,6 +57,7 @@ class GatewayHost:
         self.is_vrrp_member = bool(virtual_addresses)
         self._had_bgp_session = self._must_share = False
         self.passage = PASSED
+        self.path_faults: Mapping[str, PathFault] = {}
         self.path_problem = ""
         """Why some responses may not reach this gateway."""
         self.has_stale_routes = self.has_vrrp_daemon = False
@@ -139,6 +141,7 @@ class GatewayHost:
             self._zone,
             self._gateway.sync_delay_ms,
             self._rules.left_out,
+            self.path_faults,
         )
 
     def select_carried(self, _counts: ConnectionCounts) -> ConnectionCounts:

@@ -18,7 +18,8 @@ Conntrack's counters cannot replace this, because they also count retransmission
 from collections.abc import Iterator, Mapping, Set
 from typing import Final, NamedTuple
 
-from rocinante.agents.gateway.constants import EMPTY_SEGMENT_BYTES_MAX
+from rocinante.agents.gateway.constants import EMPTY_SEGMENT_BYTES_MAX, RETURN_PORTS
+from rocinante.agents.gateway.packet_injector import INJECTED_MATCH
 from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.backends.evacuation.window import MEMORY_S, WINDOW_S, Event
 from rocinante.backends.flow_planner import Plan
@@ -88,7 +89,7 @@ def render_meter(plan: Plan, samplings: Mapping[str, int], paths: ReturnPaths) -
             lines += _declare_record_chains(header, direction)
             for sampling in sorted(set(samplings.values())):
                 lines += _declare_sample_chain(header, direction, sampling)
-            rules = list(_build_dispatch_rules(plan, samplings, direction, size))
+            rules = [f"{INJECTED_MATCH} accept", *_build_dispatch_rules(plan, samplings, direction, size)]
             if direction is _RESPONSES:
                 # The gateway's own packets for a connection that was cut have no entry.
                 rules = [*_build_routed_rules(paths, size), "ct state invalid,untracked accept", *rules]
@@ -203,7 +204,8 @@ def _build_dispatch_rules(plan: Plan, samplings: Mapping[str, int], direction: _
 def _build_routed_rules(paths: ReturnPaths, size: int) -> Iterator[str]:
     header = HEADERS[size]
     if others := ", ".join(sorted(format_address(item) for item in paths.others if len(item) == size)):
-        yield f"{header} daddr {{ {others} }} update @routed_{header} {{ {_format_sender(header)} }}"
+        flow = f"{header} daddr {{ {others} }} th dport >= {RETURN_PORTS[0]}"  # the probes use lower ports
+        yield f"{flow} update @routed_{header} {{ {_format_sender(header)} }}"
 
 
 def _declare_chain(name: str, *rules: str) -> Iterator[str]:

@@ -17,6 +17,25 @@ from rocinante.flows import Backend, format_address
 TEST_PRIORITY: Final = 0x526F6369
 """The SO_PRIORITY of the agent's own sockets that get the return address. A mark could match a routing rule."""
 _TEST_MATCH: Final = f"meta priority {TEST_PRIORITY >> 16:x}:{TEST_PRIORITY & 0xFFFF:x}"
+PROBE_PRIORITY: Final = 0x526F636C
+"""The SO_PRIORITY of the packets of wan_probe.py, which are not tracked."""
+SOURCE_TEST_PORT: Final = 598
+NOTICE_PORT: Final = 599
+PROBE_PORTS: Final = range(600, RETURN_PORTS[0])
+_RESPONSE_KEY: Final = "{0} saddr . {0} daddr . @th,0,32 . meta l4proto"
+_SOURCE_KEY: Final = "{0} saddr . meta l4proto . @th,0,96"
+_NOTICE_KEY: Final = "@th,64,32 . @th,96,32 . @th,128,32"
+PROBE_SET_TIMEOUTS_S: Final = {"responses": 20, "notices": 10, "sources": 15}
+PROBE_SETS: Final = tuple(
+    f"set {name}{version} {{ typeof {key}; flags dynamic,timeout; timeout {PROBE_SET_TIMEOUTS_S[name]}s; size 16384; }}"
+    for name, version, key in (
+        ("responses", "4", _RESPONSE_KEY.format("ip")),
+        ("responses", "6", _RESPONSE_KEY.format("ip6")),
+        ("notices", "", _NOTICE_KEY),
+        ("sources", "4", _SOURCE_KEY.format("ip")),
+        ("sources", "6", _SOURCE_KEY.format("ip6")),
+    )
+)
 _HEADERS: Final = {4: "ip", 16: "ip6"}
 _ICMP_ERROR_DESTINATIONS: Final = {
     4: "icmp type destination-unreachable @th,192,32",
@@ -39,7 +58,7 @@ NO_RETURN_PATHS: Final = ReturnPaths()
 def build_return_chains(plan: Plan, paths: ReturnPaths) -> dict[str, tuple[str, ...]]:
     if not paths.own:
         return {}
-    transit: list[str] = []
+    transit = [f"meta l4proto {{ tcp, udp }} th dport {SOURCE_TEST_PORT}-{PROBE_PORTS[-1]} jump probes"]
     returns = []
     for size, header in _HEADERS.items():
         if addresses := _format_addresses(paths.own | paths.others, size):
@@ -48,8 +67,23 @@ def build_return_chains(plan: Plan, paths: ReturnPaths) -> dict[str, tuple[str, 
             returns.append(f"ct state invalid,new {header} daddr {addresses} drop")  # the router would send it back
     sources = tuple(rule for address in sorted(paths.own) for rule in _build_source_rules(plan, address))
     # Even a stalled agent must not complete a test's handshake, because the clients share its address (half_open.py).
-    tests = (f"{_TEST_MATCH} tcp flags & (syn | rst) == 0 drop",)
-    return {"sources": sources, "transit": tuple(transit), "returns": tuple(returns), "tests": tests}
+    tests = (
+        f"{_TEST_MATCH} tcp flags & (syn | rst) == 0 drop",
+        f"meta priority {PROBE_PRIORITY >> 16:x}:{PROBE_PRIORITY & 0xFFFF:x} notrack",
+    )
+    probes = tuple(rule for address in sorted(paths.own) for rule in _build_probe_rules(plan, address))
+    return {"sources": sources, "probes": probes, "transit": tuple(transit), "returns": tuple(returns), "tests": tests}
+
+
+def _build_probe_rules(plan: Plan, address: bytes) -> Iterator[str]:
+    """Records what arrives for wan_probe.py. The later rules drop it, like any packet without a flow."""
+    header = _HEADERS[len(address)]
+    version = 4 if len(address) == 4 else 6
+    own = f"{header} daddr {format_address(address)}"
+    yield f"{own} th dport {SOURCE_TEST_PORT} update @sources{version} {{ {_SOURCE_KEY.format(header)} }}"
+    yield f"{own} udp dport {NOTICE_PORT} update @notices {{ {_NOTICE_KEY} }}"
+    if backends := _format_endpoints(_list_backend_ports(plan), len(address)):
+        yield f"{header} saddr . th sport {backends} update @responses{version} {{ {_RESPONSE_KEY.format(header)} }}"
 
 
 def _build_source_rules(plan: Plan, address: bytes) -> Iterator[str]:

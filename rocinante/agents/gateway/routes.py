@@ -19,11 +19,14 @@ _GET_ROUTE: Final = 26
 _FIB_MATCH: Final = 0x2000
 """Requests the whole route, with all its next hops."""
 _ROUTE_HEADER: Final = struct.Struct("=BB6xI")
+_ATTRIBUTES_OFFSET: Final = netlink.HEADER_BYTES + _ROUTE_HEADER.size
 _TYPE_OFFSET: Final = 7
+_UNICAST: Final = 1
 _NEXT_HOP: Final = struct.Struct("=H2xi")
 _DESTINATION: Final = 1
 _INTERFACE: Final = 4
 _PRIORITY: Final = 6
+_PREFERRED_SOURCE: Final = 7
 _MULTIPATH: Final = 9
 _STRICT_CHECK: Final = 12
 """The socket option with which the kernel filters a dump by its header."""
@@ -57,23 +60,49 @@ def list_announced_routes() -> set[tuple[bytes, int]]:
                 routes.add((found.get(0, b""), decode_metric(route_type, metric)))
 
 
-def list_disabled_forwarding() -> tuple[str, ...]:
-    """Returns the names of the sysctls that are 0. IPv4 has one for each interface, and IPv6 a global one."""
-    names = []
-    for path in (*sorted(_SYSCTLS.glob("ipv4/conf/*/forwarding")), _SYSCTLS / "ipv6/conf/all/forwarding"):
-        with suppress(OSError):  # the interface was just removed
-            if path.read_text().strip() == "0" and path.parent.name not in ("default", "lo"):
-                names.append(".".join(part.replace(".", "/") for part in path.parts[3:]))
-    return tuple(names)
+def list_forwarding_interfaces(address: bytes) -> list[int]:
+    """Returns the interfaces through which another host's address is routed. Raises OSError."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as sock:
+        route = _look_up_route(sock, address, _FIB_MATCH)
+    return list(dict.fromkeys(_list_next_hops(route))) if _is_unicast(route) else []
+
+
+def find_source_address(address: bytes) -> bytes | None:
+    """Returns the address from which this host contacts another one. Raises OSError."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as sock:
+        route = _look_up_route(sock, address, 0)
+    if not _is_unicast(route):
+        return None
+    return netlink.parse_attributes(route, _ATTRIBUTES_OFFSET, {_PREFERRED_SOURCE: 0}).get(0)
+
+
+def find_disabled_forwarding(interface: int) -> str:
+    """Returns the name of the sysctl that keeps an interface's IPv4 packets from being forwarded, or ""."""
+    with suppress(OSError):  # the interface was just removed
+        name = socket.if_indextoname(interface)
+        if (_SYSCTLS / "ipv4/conf" / name / "forwarding").read_text().strip() == "0":
+            return f"net.ipv4.conf.{name.replace('.', '/')}.forwarding"
+    return ""
 
 
 def _list_interfaces(sock: socket.socket, address: bytes) -> Iterator[int]:
-    header = _ROUTE_HEADER.pack(socket.AF_INET if len(address) == 4 else socket.AF_INET6, 8 * len(address), _FIB_MATCH)
+    return _list_next_hops(_look_up_route(sock, address, _FIB_MATCH))
+
+
+def _look_up_route(sock: socket.socket, address: bytes, flags: int) -> bytes:
+    """Returns the kernel's message, or b"" if the address is unreachable."""
+    header = _ROUTE_HEADER.pack(socket.AF_INET if len(address) == 4 else socket.AF_INET6, 8 * len(address), flags)
     sock.send(netlink.encode_request(_GET_ROUTE, 0, header + netlink.encode_attribute(_DESTINATION, address)))
     response = sock.recv(DATAGRAM_BYTES)
-    if netlink.peek_message_type(response) != _NEW_ROUTE:  # the address is unreachable
-        return
-    found = netlink.parse_attributes(response, netlink.HEADER_BYTES + len(header), {_INTERFACE: 0, _MULTIPATH: 1})
+    return response if netlink.peek_message_type(response) == _NEW_ROUTE else b""
+
+
+def _is_unicast(route: bytes) -> bool:
+    return bool(route) and route[netlink.HEADER_BYTES + _TYPE_OFFSET] == _UNICAST
+
+
+def _list_next_hops(route: bytes) -> Iterator[int]:
+    found = netlink.parse_attributes(route, _ATTRIBUTES_OFFSET, {_INTERFACE: 0, _MULTIPATH: 1}) if route else {}
     if 0 in found:
         yield int.from_bytes(found[0], sys.byteorder)
     next_hops = found.get(1, b"")

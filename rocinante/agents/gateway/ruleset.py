@@ -11,8 +11,7 @@
 | passed | only without a return address: forgets a backend's stray that was forwarded (lost_connections.py) |
 | closes | records the connections that close while no agent runs, because their entries soon expire |
 | output | records the connections for which the agent sends a probe (tcp_reset.py) |
-| sources, transit, returns, tests | only with a return address (return_rules.py) |
-| arrivals, departures | record whether the host forwards the packets (forwarding_check.py) |
+| sources, transit, probes, returns, tests | only with a return address (return_rules.py) |
 
 A stray packet for a frontend is dropped, because a takeover may be about to install its connection, and the host would
 respond with a reset. Only the packets of a connection that was cut get a reset."""
@@ -23,9 +22,8 @@ from typing import Final, NamedTuple
 
 from rocinante.agents.gateway import constants
 from rocinante.agents.gateway.buckets import BUCKETS, HASH_SEED, assign_buckets
-from rocinante.agents.gateway.forwarding_check import FORWARDING_HOOKS, FORWARDING_SETS, build_forwarding_chains
 from rocinante.agents.gateway.nftables_socket import ATTENDED_PRIORITY
-from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS, ReturnPaths, build_return_chains
+from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS, PROBE_SETS, ReturnPaths, build_return_chains
 from rocinante.agents.gateway.tcp_reset import PROBE_SEQUENCES, REPEATED_PROBE_ACKS
 from rocinante.agents.services.constants import SERVICES_MAX
 from rocinante.backends.flow_planner import Plan
@@ -44,7 +42,6 @@ _HOOKS: Final = {
     "transit": "type filter hook prerouting priority raw - 1",
     "tests": "type filter hook output priority raw - 1",
     "returns": "type filter hook prerouting priority dstnat + 1",
-    **FORWARDING_HOOKS,
 }
 _CONNECTION_SETS: Final = {
     "cut": (constants.RESET_RETENTION_S, constants.RESET_CONNECTIONS_MAX),
@@ -132,7 +129,7 @@ def build_ruleset(plan: Plan, paths: ReturnPaths = NO_RETURN_PATHS) -> Ruleset:
     }
     if not paths.own:
         chains |= _add_recovery_rules(plan, chains)
-    return Ruleset(chains | build_return_chains(plan, paths) | build_forwarding_chains(plan), maps)
+    return Ruleset(chains | build_return_chains(plan, paths), maps)
 
 
 def render_table(ruleset: Ruleset) -> str:
@@ -166,7 +163,7 @@ def render_changes(ruleset: Ruleset, previous: Ruleset) -> str:
 
 
 def _render_content(ruleset: Ruleset) -> str:
-    lines = [f"table {_TABLE} {{", *FORWARDING_SETS]
+    lines = [f"table {_TABLE} {{", *PROBE_SETS]
     for family in _FAMILIES.values():
         lines += (
             f"set {name}{family.version} {{ typeof {family.segment if name == 'segments' else family.connection}; "

@@ -1,9 +1,8 @@
 """The periodic work of a balancing gateway that waits for the cluster or for backends: learning the return addresses,
-testing its own, and finding stalled connections. Performs no I/O of its own, and takes the time as an argument."""
+testing its paths, and finding stalled connections. Performs no I/O of its own, and takes the time as an argument."""
 
 import math
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from rocinante.agents.balancer.constants import COUNT_PAUSE_S_MAX
 from rocinante.agents.balancer.data_plane import DataPlaneError
@@ -11,21 +10,20 @@ from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding
 from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.gateway.constants import LINK_LAG_MS_MAX
 from rocinante.agents.gateway.data_plane import NftablesDataPlane
-from rocinante.agents.gateway.forwarding_check import ForwardingCheck
+from rocinante.agents.gateway.forward_probe import ForwardProbe, Injector
 from rocinante.agents.gateway.host import GatewayHost
 from rocinante.agents.gateway.lost_connections import ConnectionRecovery
 from rocinante.agents.gateway.return_addresses import KnownReturnAddresses
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.agents.gateway.stalls import StallTracker
+from rocinante.agents.gateway.system_queries import SystemQueries
+from rocinante.agents.gateway.wan_probe import WanProbe
 from rocinante.backends.flow_planner import Plan
 from rocinante.errors import RocinanteError
 from rocinante.flows import format_address
 from rocinante.formats.backends import ServiceStatus
 from rocinante.formats.datacenter_links import LinkState
-
-if TYPE_CHECKING:
-    from rocinante.agents.gateway.upkeep_thread import SystemQueries
 
 
 class GatewayUpkeep:
@@ -39,6 +37,7 @@ class GatewayUpkeep:
         addresses: KnownReturnAddresses,
         return_check: ReturnPathCheck,
         queries: SystemQueries,
+        injector: Injector,
     ) -> None:
         self._gateway = gateway
         self._host = host
@@ -46,7 +45,8 @@ class GatewayUpkeep:
         self._addresses = addresses
         self._return_check = return_check
         self._queries = queries
-        self._forwarding_checks = {version: ForwardingCheck(version, queries) for version in (4, 6)}
+        self._forward_probes = {version: ForwardProbe(version, injector) for version in (4, 6)}
+        self._wan_probe = WanProbe(queries)
         self._reported: dict[str, ServiceStatus] = {}
         """The last status of each service. The one whose turn is next comes first."""
         self._listed: set[str] = set()
@@ -59,6 +59,7 @@ class GatewayUpkeep:
         self.lacks_announcer = False
         """Whether nothing would change its routes. While they are the right ones, it can still take over."""
         self.problem = ""
+        host.passage = UNKNOWN
         if addresses.own:
             self._update_return_paths()  # the first rules must not lack what the previous ones had
 
@@ -78,6 +79,7 @@ class GatewayUpkeep:
                 # The responses for a standby go to the gateway with which it shares its address, and those for an
                 # evacuated gateway to any other.
                 self._return_check.run_round({} if self._gateway.is_standby or self._host.is_evacuated else plan)
+                self._probe_wan(plan, now_s)
             self._reset_stalled_connections(self._check_links(), now_s)
             self.problem = ""
         except (DataPlaneError, OSError) as error:
@@ -91,10 +93,16 @@ class GatewayUpkeep:
 
     def _check_forwarding(self, now_s: float) -> None:
         if (plan := self._plane.plan) is not None:
-            settings = self._queries.read_forwarding_settings()
+            generation = self._queries.read_firewall_generation()
             self._host.passage = Finding.combine(
-                {version: check.run_round(plan, settings, now_s) for version, check in self._forwarding_checks.items()}
+                {version: probe.run_round(plan, generation, now_s) for version, probe in self._forward_probes.items()}
             )
+
+    def _probe_wan(self, plan: Plan, now_s: float) -> None:
+        """The active gateway of a pair tests for both, because they have the same return address."""
+        tested = {} if self._gateway.is_standby else plan
+        self._wan_probe.run_round(tested, self._plane.return_paths, self._plane.carried_counts, now_s)
+        self._host.path_faults = self._wan_probe.faults
 
     def _check_announced_routes(self) -> None:
         """Finds routes that no longer follow the decision. A host without any does not use `announce`."""

@@ -108,15 +108,27 @@ class Fleet:
             if not self.inside:  # they have been forgotten
                 return self.describe_empty()
             status = check_failover([item._replace(move_records=()) for item in self._all], [self._place], self._now_ms)
-            return "" if status.outcome is FailoverOutcome.SAFE else status.summary
+            if status.outcome is not FailoverOutcome.SAFE:
+                return status.summary
+            return next(self._list_return_path_faults(), "") if action is MoveAction.DRILL else ""
         unready = (item for item in self.inside if not item.own_state[0].is_ready)
         delaying = (item for _, item in self.reporting if item.sync_delay_ms or not item.is_replicated)
         problems = (
             *(f"{item} is {item.own_state[0]}: {item.own_state[1]}" for item in unready),
             *(f"{item} has not shared its connections" for item in delaying if item.status.state.is_ready),
             *(problem for facts in self.services for problem in facts.link_problems.values()),
+            *self._list_return_path_faults(),
         )
         return next(iter(problems), "")
+
+    def _list_return_path_faults(self) -> Iterator[str]:
+        """Yields why the gateways of the place could not continue the flows that begin while they are evacuated. Those
+        begin in the same datacenter, if it has another gateway."""
+        datacenters = {item.status.datacenter for item in self.inside}
+        for facts in self.services:
+            outside = [item for item in facts.members if item.status.state.is_ready and not self.contains(item)]
+            for owner in [item for item in outside if item.status.datacenter in datacenters] or outside:
+                yield from owner.list_path_faults(filter(self.contains, facts.members))
 
     @property
     def successor_fault(self) -> str:

@@ -486,7 +486,7 @@ class BalancerReport(_message.Message):
         is_offloaded: bool
         def __init__(self, time_ms: _Optional[int] = ..., sampling: _Optional[int] = ..., requests: _Optional[int] = ..., responses: _Optional[int] = ..., routed: _Optional[int] = ..., sightings: _Optional[bytes] = ..., connections: _Optional[int] = ..., is_offloaded: _Optional[bool] = ...) -> None: ...
     class Readiness(_message.Message):
-        __slots__ = ("state", "reason", "is_replicated", "takeover_group", "has_bgp_session", "lagging_links", "sessions", "listen_hosts", "has_vrrp_daemon", "is_local", "sync_delay_ms", "left_out", "is_evacuated", "move_id", "move_phase", "window_number", "sampling", "traffic", "window")
+        __slots__ = ("state", "reason", "is_replicated", "takeover_group", "has_bgp_session", "lagging_links", "sessions", "listen_hosts", "has_vrrp_daemon", "is_local", "sync_delay_ms", "left_out", "blocked_successors", "path_fault", "is_evacuated", "move_id", "move_phase", "window_number", "sampling", "traffic", "window")
         STATE_FIELD_NUMBER: _ClassVar[int]
         REASON_FIELD_NUMBER: _ClassVar[int]
         IS_REPLICATED_FIELD_NUMBER: _ClassVar[int]
@@ -499,6 +499,8 @@ class BalancerReport(_message.Message):
         IS_LOCAL_FIELD_NUMBER: _ClassVar[int]
         SYNC_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
         LEFT_OUT_FIELD_NUMBER: _ClassVar[int]
+        BLOCKED_SUCCESSORS_FIELD_NUMBER: _ClassVar[int]
+        PATH_FAULT_FIELD_NUMBER: _ClassVar[int]
         IS_EVACUATED_FIELD_NUMBER: _ClassVar[int]
         MOVE_ID_FIELD_NUMBER: _ClassVar[int]
         MOVE_PHASE_FIELD_NUMBER: _ClassVar[int]
@@ -518,6 +520,8 @@ class BalancerReport(_message.Message):
         is_local: bool
         sync_delay_ms: int
         left_out: BalancerReport.LeftOut
+        blocked_successors: _containers.RepeatedScalarFieldContainer[int]
+        path_fault: str
         is_evacuated: bool
         move_id: str
         move_phase: str
@@ -525,7 +529,7 @@ class BalancerReport(_message.Message):
         sampling: int
         traffic: _containers.RepeatedScalarFieldContainer[int]
         window: BalancerReport.Window
-        def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., is_replicated: _Optional[bool] = ..., takeover_group: _Optional[int] = ..., has_bgp_session: _Optional[bool] = ..., lagging_links: _Optional[_Iterable[str]] = ..., sessions: _Optional[int] = ..., listen_hosts: _Optional[int] = ..., has_vrrp_daemon: _Optional[bool] = ..., is_local: _Optional[bool] = ..., sync_delay_ms: _Optional[int] = ..., left_out: _Optional[_Union[BalancerReport.LeftOut, _Mapping]] = ..., is_evacuated: _Optional[bool] = ..., move_id: _Optional[str] = ..., move_phase: _Optional[str] = ..., window_number: _Optional[int] = ..., sampling: _Optional[int] = ..., traffic: _Optional[_Iterable[int]] = ..., window: _Optional[_Union[BalancerReport.Window, _Mapping]] = ...) -> None: ...
+        def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., is_replicated: _Optional[bool] = ..., takeover_group: _Optional[int] = ..., has_bgp_session: _Optional[bool] = ..., lagging_links: _Optional[_Iterable[str]] = ..., sessions: _Optional[int] = ..., listen_hosts: _Optional[int] = ..., has_vrrp_daemon: _Optional[bool] = ..., is_local: _Optional[bool] = ..., sync_delay_ms: _Optional[int] = ..., left_out: _Optional[_Union[BalancerReport.LeftOut, _Mapping]] = ..., blocked_successors: _Optional[_Iterable[int]] = ..., path_fault: _Optional[str] = ..., is_evacuated: _Optional[bool] = ..., move_id: _Optional[str] = ..., move_phase: _Optional[str] = ..., window_number: _Optional[int] = ..., sampling: _Optional[int] = ..., traffic: _Optional[_Iterable[int]] = ..., window: _Optional[_Union[BalancerReport.Window, _Mapping]] = ...) -> None: ...
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     CHECK_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]

@@ -56,12 +56,17 @@ def _combine(*faults: AbstractContextManager[object]) -> Iterator[None]:
         yield
 
 
-def _add_chain(host: NamespaceHost, chain: str) -> AbstractContextManager[None]:
-    return _run(host, f"nft 'table inet fault {{ chain fault {{ {chain}; }}; }}'", "nft delete table inet fault")
+def add_chain(host: NamespaceHost, chain: str, table: str = "fault") -> AbstractContextManager[None]:
+    return _run(host, f"nft 'table inet {table} {{ chain fault {{ {chain}; }}; }}'", f"nft delete table inet {table}")
+
+
+def masquerade_wan(lab: RoutedLab, protocol: str) -> AbstractContextManager[None]:
+    match = f"oifname wan0 ip saddr 10.255.0.0/16 meta l4proto {protocol}"
+    return add_chain(lab.routers[2], f"type nat hook postrouting priority srcnat; {match} masquerade")
 
 
 def drop_forwarded(host: NamespaceHost, match: str = "") -> AbstractContextManager[None]:
-    return _add_chain(host, f"type filter hook forward priority 0; {match} drop")
+    return add_chain(host, f"type filter hook forward priority 0; {match} drop")
 
 
 def _set_sysctl(host: NamespaceHost, name: str, value: int) -> AbstractContextManager[None]:
@@ -119,8 +124,9 @@ ROUTED: Final = {
     ),
     "wan-filters-foreign-sources": Fault(
         lambda lab: drop_forwarded(lab.routers[2], "oifname wan0 ip saddr 10.255.1.0/24"),
-        [UNDONE],
-        "gateway21 in dc2, but",
+        [REFUSED],
+        "gateway21 in dc2 could not continue the connections",
+        is_forced_too=True,
     ),
     "wan-blocks-backends": Fault(
         lambda lab: drop_forwarded(lab.routers[1], "iifname wan0 ip daddr 10.1.0.0/24"),
@@ -150,7 +156,7 @@ ROUTED: Final = {
         [UNDONE],
         "gateway21 in dc2",
     ),
-    "second-firewall": Fault(lambda lab: drop_forwarded(lab.gateways[2].host), [UNDONE], "gateway21 in dc2"),
+    "second-firewall": Fault(lambda lab: drop_forwarded(lab.gateways[2].host), [UNDONE, REFUSED], "gateway21 in dc2"),
     "interface-does-not-forward": Fault(
         lambda lab: _set_sysctl(lab.gateways[2].host, "net.ipv4.conf.eth0.forwarding", 0),
         [UNDONE, REFUSED],
@@ -188,7 +194,7 @@ ROUTED: Final = {
 
 def _masquerade(lab: PairLab) -> AbstractContextManager[None]:
     chain = "type nat hook postrouting priority srcnat; ct status dnat masquerade"
-    return _combine(*(_add_chain(gateway.host, chain) for gateway in lab.gateways))
+    return _combine(*(add_chain(gateway.host, chain) for gateway in lab.gateways))
 
 
 def _route_to_own_address(lab: PairLab) -> AbstractContextManager[None]:
@@ -212,7 +218,7 @@ def _omit_settings(lab: PairLab) -> Iterator[None]:
 PAIR: Final = {
     "masquerade": Fault(_masquerade, [REFUSED], "replace masquerade with snat", is_forced_too=True),
     "backends-route-to-own-address": Fault(_route_to_own_address, [UNDONE], "responses still pass gateway1"),
-    "standby-firewall": Fault(lambda lab: drop_forwarded(lab.gateways[1].host), [UNDONE], "gateway2 in dc1"),
+    "standby-firewall": Fault(lambda lab: drop_forwarded(lab.gateways[1].host), [UNDONE, REFUSED], "gateway2 in dc1"),
     "no-sysctls-or-firewall": Fault(_omit_settings, [MOVED]),
     "no-virtual-address": Fault(lambda lab: change_options(lab, lab.gateways, lambda _options: []), [MOVED]),
 }

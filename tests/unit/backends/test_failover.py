@@ -3,11 +3,20 @@
 import pytest
 
 from rocinante.backends import failover
-from rocinante.backends.readiness import NOT_REPORTED, LeftOut, Readiness, describe_proxy
+from rocinante.backends.evacuation.fleet import Fleet as MovingFleet
+from rocinante.backends.readiness import (
+    NOT_REPORTED,
+    LeftOut,
+    PathFault,
+    Readiness,
+    describe_proxy,
+    hash_return_address,
+)
 from rocinante.backends.records import CONNTRACK_AGENT, HAPROXY_AGENT, IPVS_AGENT
 from rocinante.errors import NotFound
 from rocinante.formats.backends import BackendState
 from rocinante.formats.datacenter_links import LinkState, LinkView
+from rocinante.formats.evacuation import MoveAction
 from rocinante.formats.failover import FAULT_DETECTION_MS, BalancerState, FailoverOutcome, StopConfirmation
 from tests.support.balancers import make_report
 from tests.unit.server.monitoring.fleet import Fleet
@@ -390,3 +399,25 @@ def test_uncounted_sessions_of_lost_backends_are_named():
         (scenario,) = (item for item in scenarios if item.place == "dc1")
         assert (scenario.outcome, scenario.lost_with_backends) == (SAFE, count)
         assert text in scenario.result
+
+
+def test_blocked_path_is_unsafe_only_for_the_loss_that_needs_it(sites):
+    fault = PathFault((hash_return_address("10.255.2.1"),), "the WAN drops them")
+    sites.report_gateway(1, path_fault=fault)
+    sites.report_gateway(2, fields={"return_addresses": ("10.255.1.2",)})
+    sites.report_gateway(3, fields={"return_addresses": ("10.255.2.1",)})
+    scenario = sites.find("dc1")
+    assert scenario.outcome is UNSAFE
+    assert scenario.result == "lb3 in dc2 could not continue the connections of lb1 in dc1: the WAN drops them"
+    assert [sites.find(place).outcome for place in ("lb1", "lb2", "lb3", "dc2")] == [SAFE] * 4
+
+
+@pytest.mark.parametrize(
+    ("action", "place", "is_refused"),
+    [("return", "dc1", True), ("drill", "dc1", True), ("evacuate", "dc1", False), ("drill", "lb1", False)],
+)
+def test_blocked_path_refuses_the_way_back(sites, action, place, is_refused):
+    sites.report_gateway(1, fields={"return_addresses": ("10.255.1.1",)})
+    sites.report_gateway(3, path_fault=PathFault((hash_return_address("10.255.1.1"),), "the WAN drops them"))
+    risk = MovingFleet(sites.directory.read_movable_services(), place, sites.now_ms()).explain_risk(MoveAction(action))
+    assert risk == "lb1 in dc1 could not continue the connections of lb3 in dc2: the WAN drops them" * is_refused

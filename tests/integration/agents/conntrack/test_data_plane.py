@@ -23,8 +23,8 @@ from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable
 from rocinante.agents.gateway.lost_connections import ConnectionRecovery
 from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.stalls import StallTracker
+from rocinante.agents.gateway.system_queries import SystemQueries
 from rocinante.agents.gateway.tcp_reset import ResetSender
-from rocinante.agents.gateway.upkeep_thread import SystemQueries
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import Balance
 from rocinante.flows import Backend, parse_address

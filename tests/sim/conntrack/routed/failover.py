@@ -58,7 +58,7 @@ class FailoverOracle:
         for place, gateways in self._list_places().items():
             polls = [self._poll(datacenter, place) for datacenter in world.datacenters]
             # No command can know of a fault that begins while it runs.
-            if not world.has_filter and any(
+            if not world.has_hidden_filter and any(
                 item.is_confirmed and world.changed_at <= item.safe_since for item in polls
             ):
                 world.scheduler.count("stops checked")

@@ -9,6 +9,7 @@ from functools import cache
 from math import inf
 from operator import attrgetter
 from random import Random
+from socket import SO_PRIORITY
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
@@ -17,7 +18,7 @@ from rocinante.agents.gateway.buckets import BUCKETS, assign_buckets
 from rocinante.agents.gateway.constants import RETURN_PORTS, STALL_SAMPLE_S
 from rocinante.agents.gateway.entry_filter import EntryFilter
 from rocinante.agents.gateway.meter_rules import TABLE_NAME as METER_TABLE_NAME
-from rocinante.agents.gateway.return_rules import ReturnPaths
+from rocinante.agents.gateway.return_rules import PROBE_PRIORITY, ReturnPaths
 from rocinante.agents.gateway.tcp_reset import REPEATED_PROBE_ACKS
 from rocinante.backends.flow_planner import Plan
 from rocinante.flows import Backend
@@ -67,6 +68,8 @@ class BalancingKernel(KernelModel):
     closed: dict[ConntrackTuple, float]
     segments: dict[ConntrackTuple, tuple[float, Packet]]
     """The last sample of each connection, with its time."""
+    probe_sets: dict[str, dict[bytes, float]]
+    """The deadlines of the elements that probes.py has recorded."""
     is_attended: Callable[[], bool]
     """Whether an agent's process exists, which owns the second table."""
     meter: MeterTable | None = None
@@ -77,6 +80,7 @@ class BalancingKernel(KernelModel):
         self.rules = rules
         self.cut, self.probed, self.closed = set(), set(), {}
         self.segments = {}
+        self.probe_sets = {}
 
     def choose_backend(self, protocol: int, client: bytes) -> Backend | None:
         targets = self.rules.plan[SERVICE_NAMES[protocol]].targets if self.rules else None
@@ -170,6 +174,8 @@ class FakeNftables:
     def list_elements(self, table: str, name: str) -> dict[bytes, float]:
         if table == METER_TABLE_NAME:
             return self._kernel.meter.list_elements(name) if self._kernel.meter else {}
+        if name in self._kernel.probe_sets:
+            return self._host.probes.list_elements(name)
         return {
             _SEGMENT_KEY.pack(*packet.ct_tuple[1:], packet.sequence, packet.acknowledged): left_s
             for seen_at, packet in (self._kernel.segments.values() if name == "segments4" else ())
@@ -223,13 +229,21 @@ def _convert(entry: KernelEntry, now: float) -> ConntrackEntry:
 
 
 class FakeRawSocket:
-    """Passes the probes of `ResetSender` through the rules of the chain `output`."""
+    """Passes the probes of `ResetSender` through the rules of the chain `output`, and the WAN probes to probes.py."""
 
     def __init__(self, host: RoutedGateway, family: int) -> None:
         self._host = host
         self.family = family
+        self._priority = 0
+
+    def setsockopt(self, _level: int, option: int, value: int) -> None:
+        if option == SO_PRIORITY:
+            self._priority = value
 
     def sendto(self, data: bytes, _address: object) -> None:
+        if self._priority == PROBE_PRIORITY:
+            self._host.probes.send(data)
+            return
         source, destination, source_port, destination_port, sequence, ack = _PROBE.unpack_from(data)
         kernel = self._host.kernel
         response = TCP, destination, source, destination_port, source_port
@@ -241,6 +255,6 @@ class FakeRawSocket:
         self._host.send_probe(Packet(TCP, source, destination, source_port, destination_port, ACK, sequence, ack))
 
     def settimeout(self, *_: object) -> None:
-        """The socket never blocks, and has no options."""
+        """The socket never blocks."""
 
-    setsockopt = close = settimeout
+    close = settimeout

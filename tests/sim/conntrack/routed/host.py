@@ -34,6 +34,7 @@ from tests.sim.scheduler import current_host
 from tests.sim.state_file import MemoryStateFile
 
 from .firewall import BalancingKernel
+from .probes import ProbeEndpoint
 from .runtime import BalancerLoop
 from .status import FakeServiceClient
 
@@ -198,7 +199,7 @@ class RoutedGateway(GatewayHost):
         self.networks: list[tuple[IPv4Network, int]] = []
         self.can_send = self.can_receive = self.is_connected = False
         self.loses_requests = self.loses_responses = False
-        """Whether a filter elsewhere drops those that it has forwarded. The agent's own packets pass."""
+        """Whether its own forward chain drops the requests, and whether a filter elsewhere drops the responses."""
         self.has_session = False
         """Whether the router has a BGP session with this host."""
         self.bgp_state = BgpState.CONNECTING
@@ -210,6 +211,7 @@ class RoutedGateway(GatewayHost):
         self._create_kernel()
         self.agent = BalancingProcess(self.scheduler, self, self.site, self.options)
         self._announcer = AnnouncerProcess(self)
+        self.probes = ProbeEndpoint(self)
 
     def __repr__(self) -> str:
         return self.name

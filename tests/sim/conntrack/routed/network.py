@@ -73,6 +73,8 @@ class Network:
         """The routers that exchange routes."""
         self.ignored: set[Datacenter] = set()
         """Those whose routes the clients' provider does not accept."""
+        self.source_filters: set[Datacenter] = set()
+        """Those from which the WAN accepts only their own return addresses as a source."""
         self.preference: list[Datacenter] = []
         self.is_anycast = False
         """Whether each client has its own order of preference."""
@@ -106,6 +108,19 @@ class Network:
         """Returns the gateway that receives a backend's packet for a return address."""
         hops = self._get_next_hops(server.datacenter, address)
         return gateway if hops and self._can_respond(server, gateway := hops[flow_hash % len(hops)]) else None
+
+    def route_between_gateways(self, sender: RoutedGateway, address: bytes, flow_hash: int) -> RoutedGateway | None:
+        """Returns the gateway that receives another one's packet for a return address."""
+        if not (sender.can_send and (hops := self._get_next_hops(sender.datacenter, address))):
+            return None
+        gateway = hops[flow_hash % len(hops)]
+        return gateway if gateway.can_receive and (sender.datacenter, gateway.datacenter) not in self.blocked else None
+
+    def filters_source(self, sender: RoutedGateway, source: bytes, receiver: RoutedGateway | Server) -> bool:
+        datacenter = sender.datacenter
+        if datacenter not in self.source_filters or receiver.datacenter is datacenter:
+            return False
+        return any(item.return_address == source and item.datacenter is not datacenter for item in self._gateways)
 
     def _get_next_hops(self, router: Datacenter | None, address: bytes) -> list[RoutedGateway]:
         if (hops := self._next_hops.get((router, address))) is None:

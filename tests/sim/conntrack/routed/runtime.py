@@ -31,6 +31,7 @@ from tests.sim.affinity.process import sleep
 from tests.sim.scheduler import EPOCH_NS, Scheduler, current_host
 
 from .firewall import FakeFilteredTable, FakeNftables, FakeRawSocket, Rules
+from .probes import FakeInjector
 from .status import FakeListingStore, FakeStatusMirror
 
 _PATCHED_MODULES: Final = (
@@ -211,7 +212,8 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
         "find_down_interface": lambda _addresses: "",
         "read_bgp_state": on_host(lambda host: host.bgp_state),
         "is_forwarding_enabled": lambda _size: True,
-        "list_disabled_forwarding": tuple,
+        "PacketInjector": on_host(lambda host, _table: FakeInjector(host)),
+        "find_source_address": on_host(lambda host, _destination: host.probes.host_address),
         "list_strict_rp_filters": list,
         "_read_routes": on_host(lambda host, _table: set(host.routes)),
         "_change_routes": on_host(lambda host, _table, _installed, desired: host.set_routes(desired)),

@@ -13,14 +13,14 @@ from .invariants import STALE_S
 from .plan import Layout, Plan
 from .scripted import TWO_GATEWAYS, list_broken, open_flows, start
 from .traffic import STEADY_S
-from .world import FILTERS, REJECTIONS, Fault
+from .world import FILTERS, PROBING_S, REJECTIONS, Fault
 
 OUTCOMES = {
     Fault.REQUEST_REJECTION: (MoveOutcome.NOT_VERIFIED, False),
     Fault.RESPONSE_REJECTION: (MoveOutcome.UNDONE, True),
     Fault.ROUTE_FILTER: (MoveOutcome.UNDONE, False),
     Fault.RESPONSE_FILTER: (MoveOutcome.UNDONE, True),
-    Fault.FORWARDING_FILTER: (MoveOutcome.UNDONE, True),
+    Fault.FORWARDING_FILTER: (MoveOutcome.REFUSED, False),
 }
 """With whether the gateways have evidence of an interruption."""
 
@@ -86,6 +86,8 @@ def test_evacuation_into_a_filter_is_undone(fault):
     with start(TCP, layouts=TWO_GATEWAYS) as world:
         flows = open_flows(world, 3, STEADY_S)
         world.begin(fault, world.gateways[1] if fault is Fault.FORWARDING_FILTER else world.datacenters[1])
+        if fault is Fault.FORWARDING_FILTER:
+            world.run_for(PROBING_S)
         result = evacuate(world)
         assert (result.outcome, result.has_interrupted) == OUTCOMES[fault]
         broken = list_broken(world, flows)

@@ -127,3 +127,27 @@ def test_withdrawn_gateway_shares_its_delayed_flows():
         world.begin(Fault.BIRD_STOPPED, world.gateways[0])
         world.run_for(12)
         assert world.gateways[1].kernel.find(flow.ct_tuple)
+
+
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [
+        (Fault.FORWARDING_FILTER, "does not forward the IPv4 requests"),
+        (Fault.SOURCE_FILTER, "could not continue the connections"),
+    ],
+)
+@pytest.mark.parametrize("layout", [Layout.SINGLE, Layout.VRRP])
+def test_probes_find_a_filter_before_a_client_does(fault, cause, layout):
+    with start(TCP, UDP, layouts=(layout, Layout.SINGLE)) as world:
+        world.move_route(world.datacenters[0])
+        flows = open_flows(world, 3, BUSY_S)
+        assert wait_until_stoppable(world, "dc1")
+        world.begin(fault, world.gateways[-1] if fault is Fault.FORWARDING_FILTER else world.datacenters[1])
+        world.run_for(40)
+        for datacenter in world.datacenters:
+            status = world.failover.query(datacenter, "dc1")
+            assert status.outcome == "unsafe"
+            assert cause in status.summary
+        assert not list_broken(world, flows)
+        world.heal()
+        assert wait_until_stoppable(world, "dc1")

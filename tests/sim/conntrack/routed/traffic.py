@@ -189,6 +189,8 @@ class Flow:
             elif gateway.can_send and not gateway.loses_responses:
                 self._scheduler.schedule(_LATENCY_S, None, "packet", lambda: self._receive_at_client(result))
         elif network.can_reach(gateway, server) and not gateway.loses_requests:
+            if network.filters_source(gateway, result.source, server):
+                return
             self._scheduler.schedule(_LATENCY_S, None, "packet", lambda: self._receive_at_backend(server, result))
 
     def is_rejected_between(self, request: RoutedGateway, response: RoutedGateway) -> bool:

@@ -64,12 +64,15 @@ class Fault(Enum):
     REQUEST_REJECTION = "the uplink of {} resets the clients of connections that have begun elsewhere"
     RESPONSE_REJECTION = "the uplink of {} resets the backends of connections that have begun elsewhere"
     RESPONSE_FILTER = "a filter drops the responses from {} to the clients"
-    FORWARDING_FILTER = "a filter drops the clients' packets from {} to the backends"
+    FORWARDING_FILTER = "the forward chain of {} drops the clients' packets"
+    SOURCE_FILTER = "the WAN drops the packets from {} that have another datacenter's return address"
 
 
 REJECTIONS: Final = Fault.REQUEST_REJECTION, Fault.RESPONSE_REJECTION
 FILTERS: Final = *REJECTIONS, Fault.ROUTE_FILTER, Fault.RESPONSE_FILTER, Fault.FORWARDING_FILTER
-"""The faults that no report shows."""
+"""The faults that affect only the clients' packets. A gateway's probes find the last one."""
+PROBING_S: Final = 20.0
+"""Time in which they do so, and the report reaches all datacenters."""
 
 
 class World:
@@ -172,6 +175,12 @@ class World:
     def has_filter(self) -> bool:
         return any(fault in FILTERS for fault, _ in self.faults)
 
+    @property
+    def has_hidden_filter(self) -> bool:
+        """Whether there is a filter that no probe passes, or that the probes may not have reported yet."""
+        hidden = FILTERS if self.scheduler.now < self.changed_at + PROBING_S else FILTERS[:-1]
+        return any(fault in hidden for fault, _ in self.faults)
+
     def _record_change(self, text: str) -> None:
         self.changed_at = self.scheduler.now
         self.scheduler.record_trace(text)
@@ -182,6 +191,7 @@ class World:
         self.network.blocked = {
             pair for pair in pairs if self.has(Fault.WAN, pair) or any(self.has(Fault.SITE, end) for end in pair)
         }
+        self.network.source_filters = {item for item in self.datacenters if self.has(Fault.SOURCE_FILTER, item)}
         for datacenter in self.datacenters:
             datacenter.rejects_requests, datacenter.rejects_responses = (
                 self.has(item, datacenter) for item in REJECTIONS

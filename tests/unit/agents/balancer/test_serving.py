@@ -116,13 +116,15 @@ def test_gateway_that_drops_packets_yields_to_any_other_until_it_is_repaired(tmp
     host.run()
     healthy = host.metrics
     host.drops_requests = True
+    host.firewall_generation += 1
     host.run(3)
-    host.drops_requests = host.gets_responses = False  # another gateway has taken its traffic
+    host.gets_responses = False  # another gateway has taken its traffic
     host.run(60)
     assert (host.serving.state, host.metrics) == (ServingState.DROPPING, metrics)
     assert "does not forward the IPv4 requests" in host.fault
     assert not host.host.may_reset(PASSED)
-    host.settings = host.settings._replace(generation=1)
+    host.drops_requests = False
+    host.firewall_generation += 1
     host.gets_responses = True
     host.run(2)
     assert (host.metrics, host.fault) == (healthy, None)

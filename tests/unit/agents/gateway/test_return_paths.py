@@ -62,7 +62,7 @@ def test_return_checks_do_not_reach_the_application():
 
 def test_rules_keep_a_late_return_check_from_completing_its_handshake():
     chains = build_return_chains({}, ReturnPaths(frozenset({OWN})))
-    assert chains["tests"] == ("meta priority 526f:6369 tcp flags & (syn | rst) == 0 drop",)
+    assert chains["tests"][0] == "meta priority 526f:6369 tcp flags & (syn | rst) == 0 drop"
 
 
 def test_ports_are_random_and_the_alarm_precedes_the_first_failures():
@@ -76,7 +76,8 @@ def test_ports_are_random_and_the_alarm_precedes_the_first_failures():
 @pytest.mark.parametrize("interfaces", [frozenset(), frozenset({7})])
 def test_forged_packet_from_a_return_address_is_dropped_after_the_transit_rules(interfaces):
     plan = {"db": plan_service("tcp", ["192.0.2.1:80"], {"10.0.0.1:80": 1})}
-    *passing, last = build_return_chains(plan, ReturnPaths(frozenset({OWN}), frozenset({OTHER}), interfaces))["transit"]
+    paths = ReturnPaths(frozenset({OWN}), frozenset({OTHER}), interfaces)
+    _probes, *passing, last = build_return_chains(plan, paths)["transit"]
     assert last == "iif != lo ip saddr { 10.255.0.1, 10.255.0.2 } drop"
     assert bool(passing) == bool(interfaces)
     assert all(rule.startswith("iif { 7 } ") for rule in passing if rule.endswith("accept"))

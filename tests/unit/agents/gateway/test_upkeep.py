@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from rocinante.agents.balancer.reachability import DISPUTED
-from rocinante.agents.gateway import upkeep_thread
+from rocinante.agents.gateway import system_queries
 from rocinante.flows import TcpState
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from tests.support.conntrack_entries import entry
@@ -124,9 +124,9 @@ def test_stalled_client_whose_entry_has_arrived_is_reset_only_for_a_dead_backend
 
 def test_copy_of_a_lone_syn_does_not_count_as_a_strays_entry(monkeypatch):
     found = {0: entry(tcp_state=TcpState.SYN_SENT), 1: entry()}
-    monkeypatch.setattr(upkeep_thread, "NftablesSocket", object)
-    monkeypatch.setattr(upkeep_thread, "CtnetlinkClient", lambda: SimpleNamespace(look_up=lambda _entries: found))
-    assert upkeep_thread.SystemQueries(object, None).look_up([entry()] * 3) == {1: entry()}
+    monkeypatch.setattr(system_queries, "NftablesSocket", object)
+    monkeypatch.setattr(system_queries, "CtnetlinkClient", lambda: SimpleNamespace(look_up=lambda _entries: found))
+    assert system_queries.SystemQueries(object, None).look_up([entry()] * 3) == {1: entry()}
 
 
 def test_routed_gateway_has_no_authority_while_its_service_is_withdrawn(tmp_path):
