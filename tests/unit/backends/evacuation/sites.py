@@ -34,6 +34,8 @@ class Sites(StatusNode):
         self.connections = 10
         self.changes = {number: {} for number in DATACENTERS}
         """The fields of a gateway's windows that differ from its measurement."""
+        self.faulty = {}
+        """The packets of single connections, instead of those."""
         self.kind = CONNTRACK_AGENT
         self._meters = defaultdict(Meter)
         self._windows = {}
@@ -104,7 +106,7 @@ class Sites(StatusNode):
         if (move := follower.move) and (sampling := follower.samplings.get(service)):
             key = number, service, move.id, sampling
             for name in set(share[::sampling]) - self._rejected if events else ():
-                self._meters[key].record(name, TCP, events, self.now_s)
+                self._meters[key].record(name, TCP, self.faulty.get(name, events), self.now_s)
                 self._rejected |= {name} if Event.REJECTION in events else set()
             if self.now_s % 1 == 0:
                 self._windows[key] = self._meters[key].read(self.now_s, sampling)._replace(**self.changes[number])

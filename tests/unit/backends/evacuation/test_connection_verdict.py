@@ -1,11 +1,12 @@
 """Tests what the packets of one service say about a move that begins at 5 s."""
 
+import math
 from collections import Counter
 
 import pytest
 
 from rocinante.backends.evacuation.connection_verdict import judge_connections
-from rocinante.backends.evacuation.connections import NEVER, ConnectionLog
+from rocinante.backends.evacuation.connections import NEVER, Connection, ConnectionLog
 from rocinante.backends.evacuation.findings import Fate, Leg, Obstacle, Verdict
 from rocinante.backends.evacuation.window import Event
 from tests.unit.backends.evacuation.packets import (
@@ -212,3 +213,68 @@ def test_return_ignores_the_connections_that_stay():
     finding = Timeline(is_return=True).add_moved(1).add(9, source=[(range(1, 11), WORKS)]).judge()
     assert finding.verdict is Verdict.CONFIRMED
     assert Counter(finding.fates.values()) == {Fate.CONTINUED: 1, Fate.UNAFFECTED: 9}
+
+
+@pytest.mark.parametrize(
+    "packets",
+    [
+        pytest.param({"target": [(range(1, 11), WORKS)]}, id="never-at-the-source"),
+        pytest.param({"source": [([6], WORKS)], "target": [(range(7, 11), WORKS)]}, id="idle-before"),
+        pytest.param({"source": [([4], SYN)]}, id="never-established"),
+    ],
+)
+def test_connection_that_the_source_did_not_carry_is_not_followed(packets):
+    assert Timeline().add(1, **packets).judge().fates == {}
+
+
+def test_first_packet_after_a_return_shows_no_progress_there():
+    """The gateway still knows an older acknowledgment number from before the drill."""
+    assert Timeline(is_return=True).add_moved(1, REJECTED + WORKS, [7]).judge().verdict is Verdict.BROKEN
+
+
+def test_retransmissions_to_a_client_that_has_closed_are_no_stall():
+    timeline = Timeline().add(1, source=[(BEFORE, WORKS)], target=[([6], ABORTED), (range(7, 11), UNDELIVERED)])
+    assert count(timeline.judge()) == {"aborted": 1}
+
+
+@pytest.mark.parametrize("ack", [Event.CLIENT_ACK, Event.BACKEND_ACK])
+def test_acknowledgment_from_either_end_ends_the_stall_of_a_client(ack):
+    """It can seem to precede the retransmission that it acknowledges, if it passes another gateway."""
+    timeline = Timeline().add(1, source=[(BEFORE, WORKS)], target=[([6, 7], UNANSWERED), ([7], (ack,))])
+    assert count(timeline.judge()) == {"silent": 1}
+
+
+def test_connection_that_has_continued_and_closed_confirms_the_move():
+    timeline = Timeline().add(1, source=[(BEFORE, WORKS)], target=[([7], WORKS + ABORTED)])
+    assert timeline.judge().verdict is Verdict.CONFIRMED
+
+
+@pytest.mark.parametrize(("is_return", "verdict"), [(False, Verdict.IDLE), (True, Verdict.UNCONFIRMED)])
+def test_move_does_not_wait_for_connections_that_have_ended_at_the_source(is_return, verdict):
+    """A return waits for those that are still there."""
+    timeline = Timeline(is_return=is_return).add(1, source=[(range(1, 11), WORKS), ([6], ABORTED * (not is_return))])
+    assert timeline.judge().verdict is verdict
+
+
+def test_silence_counts_only_from_the_beginning_of_the_move():
+    assert Timeline().add(1, source=[([1, 2, 3], WORKS)]).judge(8).verdict is Verdict.SILENT
+
+
+def test_wait_is_renewed_when_another_connection_continues_or_all_fall_silent():
+    assert Timeline().add_moved(1).add_moved(1, seconds=[9]).judge().changed_s == pytest.approx(8.8)
+    assert Timeline().add_moved(1, seconds=[6, 7, 8]).judge().changed_s == pytest.approx(8.3)
+
+
+def test_progress_before_the_switch_releases_no_new_connection():
+    assert not Timeline().add(1, source=[(range(1, 8), WORKS)]).add(1, target=[([8], SYN)]).judge().has_carried_on
+
+
+def test_reset_of_the_previous_connection_from_a_port_is_not_the_new_ones():
+    timeline = Timeline().add(1, source=[([1], WORKS), ([2], REJECTED), ([3], HANDSHAKE), ([4, 5], WORKS)])
+    assert count(timeline.judge()) == {"silent": 1}
+
+
+def test_retransmission_just_after_an_acknowledgment_may_have_preceded_it():
+    connection = Connection(TCP, 0.0)
+    connection.add({Event.BACKEND_ACK: 1.0, Event.CLIENT_RETRANSMISSION: 1.2}, is_inside=False)
+    assert connection.stalled_s == math.inf

@@ -2,13 +2,16 @@
 
 import pytest
 
-from rocinante.backends.evacuation.records import LEASE_S
-from rocinante.backends.evacuation.window import Event
+from rocinante.backends.evacuation.measurements import Participant, ServiceMeasurement
+from rocinante.backends.evacuation.records import LEASE_S, MoveRecord, RecordRole, encode_move_record
+from rocinante.backends.evacuation.window import Event, TrafficWindow
+from rocinante.backends.readiness import decode_readiness
 from rocinante.backends.records import IPVS_AGENT
 from rocinante.errors import FailedPrecondition, NotFound, Reason
 from rocinante.formats.datacenter_links import LinkState, LinkView
-from rocinante.formats.evacuation import MoveOutcome, MovePhase
+from rocinante.formats.evacuation import MoveAction, MoveOutcome, MovePhase, TrafficMove
 from rocinante.formats.failover import BalancerState, FailoverOutcome
+from rocinante.pb.v1 import backend_pb2 as pb
 from tests.unit.backends.evacuation.packets import DROPPED, REJECTED, UNANSWERED, UNDELIVERED, WORKS
 from tests.unit.backends.evacuation.sites import READY, Sites
 
@@ -499,3 +502,34 @@ class TestDirectors:
         assert (move.outcome, move.has_succeeded) == (MoveOutcome.NOT_VERIFIED, False)
         assert move.message.endswith("but its traffic has not resumed")
         assert sites.find("dc1").outcome is FailoverOutcome.SAFE
+
+
+def test_late_suspicion_delays_the_verification(sites):
+    """One connection in twenty may be silent, but its retransmissions become a fault."""
+    sites.connections = 20
+    run = sites.begin("evacuate", "dc1")
+    sites.advance_until(lambda: sites.evacuated)
+    sites.advance(1.5)
+    sites.faulty = {0: UNDELIVERED}
+    assert sites.finish(run).has_interrupted
+
+
+def test_return_wins_against_an_evacuation_from_a_clock_that_is_ahead(sites):
+    state = TrafficMove("1", MoveAction.EVACUATE, "lb1", updated_ms=sites.now_ms() + 600_000)
+    sites.put([encode_move_record("web", MoveRecord(RecordRole.STATE, state))])
+    sites.advance_until(lambda: sites.evacuated)
+    sites.move("return", "lb1", force=True)
+    assert sites.evacuated == []
+
+
+def test_late_report_does_not_change_the_time_of_its_packets():
+    participant = Participant("lb1", is_inside=True, is_director=False)
+    service = ServiceMeasurement(1, {"lb1": participant})
+    service.add(participant, TrafficWindow(1_000, sightings=b""), 101.0)
+    service.add(participant, TrafficWindow(2_000, sightings=b""), 104.0)
+    assert participant.measured_s == 102.0
+
+
+def test_agent_of_the_previous_release_reports_its_counts():
+    message = pb.BalancerReport.Readiness(state="active", window_number=3, sampling=2, traffic=range(10, 24))
+    assert decode_readiness(message).window == TrafficWindow(3, 2, requests=10, responses=11, routed=16)

@@ -1,8 +1,9 @@
 """Tests that the state of a place reaches the services that appear there later."""
 
 from rocinante.backends.evacuation.state_copies import plan_state_copies
+from rocinante.backends.records import CONNTRACK_AGENT
 from rocinante.backends.verdict_planner import VerdictPlanner
-from tests.unit.backends.evacuation.sites import Sites
+from tests.unit.backends.evacuation.sites import READY, Sites
 
 
 def list_evacuated_services(sites):
@@ -39,3 +40,14 @@ def test_service_without_a_balancer_in_the_place_gets_no_state():
     sites.services["db"] = sites.carriers
     run_leader(sites)
     assert list_evacuated_services(sites) == ["web"]
+
+
+def test_host_that_has_lost_its_service_and_missed_the_return_gets_it():
+    sites = Sites()
+    sites.move("evacuate", "lb1")
+    sites.cut_off.add(1)
+    sites.move("return", "lb1", force=True)
+    sites.report(1, {}, service="db", kind=CONNTRACK_AGENT, readiness=READY._replace(is_evacuated=True))
+    run_leader(sites)
+    (facts,) = (item for item in sites.directory.read_movable_services() if item.name == "db")
+    assert [record.move.action for record in facts.move_records] == ["return"]
