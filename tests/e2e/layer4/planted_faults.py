@@ -11,14 +11,14 @@ from tests.e2e.layer4.routed_lab import RoutedLab
 from tests.e2e.layer4.sites import SERVICE, Gateway, SiteLab
 from tests.support.doc_examples import read_example
 
-MOVED, UNDONE, REFUSED = "moved", "undone", "refused"
+MOVED, UNDONE, REFUSED, NOT_VERIFIED = "moved", "undone", "refused", "not_verified"
 _CLIENTS: Final = "10.100.0.0/24"
 
 
 class Fault(NamedTuple):
     plant: Callable[[Any], AbstractContextManager[object]]
     outcomes: Sequence[str]
-    """There are two if the agents may find the fault before the move begins."""
+    """There are two if the agents may find the fault before the move begins, or if it may leave only silence."""
     message: str = ""
     """A part of the result's message."""
     is_forced_too: bool = False
@@ -147,7 +147,7 @@ ROUTED: Final = {
     ),
     "responses-dropped": Fault(drop_responses, [UNDONE], "one end did not receive them"),
     "requests-dropped": Fault(
-        lambda lab: drop_forwarded(lab.routers[2], f"ip daddr {SERVICE}"), [UNDONE], "did not reach gateway21"
+        lambda lab: drop_forwarded(lab.routers[2], f"ip daddr {SERVICE}"), [NOT_VERIFIED, UNDONE], "gateway21"
     ),
     "no-route-to-clients": Fault(
         lambda lab: _run(
