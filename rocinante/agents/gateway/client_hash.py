@@ -27,18 +27,16 @@ def find_bucket(client: Backend, balance: Balance) -> int:
 def _hash(key: bytes) -> int:
     state = [_INITIAL_VALUE + len(key) + HASH_SEED] * 3
     while len(key) > _BLOCK.size:
-        a, b, c = _add_block(state, _BLOCK.unpack_from(key))
-        for bits in _MIX_ROTATIONS:
-            a = ((a - c) & _MASK) ^ _rotate(c, bits)
-            c = (c + b) & _MASK
-            a, b, c = b, c, a
-        state = [a, b, c]
+        state = _add_block(state, _BLOCK.unpack_from(key))
+        for bits in _MIX_ROTATIONS:  # each step has the same form if the three words take turns
+            a, b, c = state
+            state = [b, (c + b) & _MASK, ((a - c) & _MASK) ^ _rotate(c, bits)]
         key = key[_BLOCK.size :]
-    a, b, c = _add_block(state, _LAST_BLOCK.unpack(key.ljust(_BLOCK.size, b"\0")))
+    state = _add_block(state, _LAST_BLOCK.unpack(key.ljust(_BLOCK.size, b"\0")))
     for bits in _FINAL_ROTATIONS:
-        c = ((c ^ b) - _rotate(b, bits)) & _MASK
-        a, b, c = b, c, a
-    return b
+        a, b, c = state
+        state = [b, ((c ^ b) - _rotate(b, bits)) & _MASK, a]
+    return state[1]
 
 
 def _add_block(state: list[int], words: tuple[int, ...]) -> list[int]:
