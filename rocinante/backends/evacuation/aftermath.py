@@ -59,11 +59,16 @@ class Aftermath:
         for connection, fate in finding.fates.items():
             # A connection can be reset between the last report and the undoing.
             is_reset = connection.is_rejected and fate not in (Fate.CONTINUED, Fate.UNAFFECTED)
-            was_silent = connection in finding.regular and connection in finding.silent
+            is_regular = connection in finding.regular
+            was_interrupted = fate in (Fate.STALLED, Fate.RETRANSMITTING) or (
+                is_regular and connection in finding.paused
+            )
             if is_reset:
                 counts["reset"] += 1
-            elif was_silent or fate in (Fate.STALLED, Fate.RETRANSMITTING):
-                counts[self._describe_pause(connection)] += 1
+            elif was_interrupted or (is_regular and fate is Fate.SILENT):
+                state = self._describe_pause(connection)
+                # A fault can be found before a silent connection would have sent its next packet.
+                counts[state] += was_interrupted or state != "resumed"
         return Damage(**counts)
 
     def _describe_pause(self, connection: Connection) -> str:

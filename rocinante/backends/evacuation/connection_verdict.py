@@ -64,7 +64,7 @@ class _Judgment:
             obstacle,
             fates,
             self._regular,
-            silent=frozenset(item for item, fate in fates.items() if fate is Fate.SILENT or self._has_paused(item)),
+            paused=frozenset(filter(self._has_paused, fates)),
             changed_s=self._find_change_s(),
             is_suspect=self._has_too_many(*_INTERRUPTED) or self._has_failing_handshakes(MARGIN_S),
             has_carried_on=any(item.progress_s > self._switch_s + MARGIN_S for item in self._regular),

@@ -82,8 +82,8 @@ class Finding(NamedTuple):
     """The connections that the source carried, and those that were idle then but have broken since."""
     regular: frozenset[Connection] = frozenset()
     """Those of them that were active in most seconds before the move."""
-    silent: frozenset[Connection] = frozenset()
-    """Those that are silent, or have been so for `SILENCE_S` after they had continued."""
+    paused: frozenset[Connection] = frozenset()
+    """Those that are open, but have had no packet for `SILENCE_S`."""
     changed_s: float = NEVER
     """The last time at which another one continued, or at which all fell silent."""
     is_suspect: bool = False

@@ -251,6 +251,8 @@ class MoveRun:
         while self._elapsed_s < _UNDO_S:
             yield
         self._release(self._held)
+        if result.outcome is MoveOutcome.UNDONE and not result.has_interrupted:  # the traffic has kept working
+            return result.add_line(state)
         while self._elapsed_s < _RECOVERY_S and not aftermath.is_over:
             yield from self._await_reports(_RECOVERY_S)
         damages = aftermath.count_damage()

@@ -80,6 +80,7 @@ def test_pause_of_two_seconds_is_no_failure(sites):
 def test_remaining_traffic_undoes_an_evacuation_unless_it_is_forced(sites, remainder, text):
     sites.changes[1] = remainder
     move = sites.move("evacuate", "dc1")
+    assert move.message.endswith("dc1 is not evacuated")
     assert move.outcome is MoveOutcome.UNDONE
     assert text in move.message
     assert sites.evacuated == []
@@ -313,6 +314,14 @@ def test_fault_also_counts_the_silent_connections_that_do_not_resume(sites):
     sites.connections = 1
     assert sites.finish(run).message.endswith("1 reset, 9 still silent")
     assert run.move.broken_connections == 10
+
+
+def test_connection_that_has_not_paused_was_not_interrupted(sites):
+    sites.stuck = {1}
+    run = sites.begin("drill", "dc1")
+    sites.advance_until(lambda: sites.evacuated)
+    sites.faulty = {0: UNDELIVERED}
+    assert sites.finish(run).message.endswith("Interrupted connections: 1 still stalled")
 
 
 def test_connections_that_stall_for_good_are_counted_as_broken(sites):
