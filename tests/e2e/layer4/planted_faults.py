@@ -1,6 +1,7 @@
 """Mistakes in a network or on a gateway that matter only when the traffic moves. Each is a context manager that takes
 the lab, and repairs the fault at its end."""
 
+import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, Final, NamedTuple
@@ -195,6 +196,12 @@ ROUTED: Final = {
 def _masquerade(lab: PairLab) -> AbstractContextManager[None]:
     chain = "type nat hook postrouting priority srcnat; ct status dnat masquerade"
     return _combine(*(add_chain(gateway.host, chain) for gateway in lab.gateways))
+
+
+def ignore_gateway(lab: PairLab, gateway: Gateway) -> AbstractContextManager[None]:
+    """A switch on the clients' side drops the responses of one gateway, which none of its own tests can show."""
+    (link,) = json.loads(gateway.host.run("ip", "-json", "link", "show", "lan0"))
+    return add_chain(lab.clients, f"type filter hook input priority 0; ether saddr {link['address']} drop")
 
 
 def _route_to_own_address(lab: PairLab) -> AbstractContextManager[None]:

@@ -316,14 +316,14 @@ class TestVrrpPair:
     def test_bad_return_is_undone(self, lab):
         with BusyClients(lab.clients, pair_lab.SOURCES[:8]) as clients:
             assert_moves(lab.node, "evacuate", "gateway1")
-            with drop_forwarded(lab.gateways[0].host):
-                assert run_move(lab.node, "return", "gateway1")["outcome"] in (UNDONE, REFUSED)
+            with planted_faults.ignore_gateway(lab, lab.gateways[0]):
+                assert run_move(lab.node, "return", "gateway1")["outcome"] == UNDONE
                 clients.assert_all_work()
                 lab.wait_for_active(lab.gateways[1])
 
     def test_bad_move_ends_if_the_cluster_dies(self, lab):
         first, second = lab.gateways
-        with BusyClients(lab.clients, pair_lab.SOURCES[:8]) as clients, drop_forwarded(second.host):
+        with BusyClients(lab.clients, pair_lab.SOURCES[:8]) as clients, planted_faults.ignore_gateway(lab, second):
             start_move(lab.node, "evacuate", "gateway1")
             lab.wait_for_active(second)
             lab.node.host.kill()
