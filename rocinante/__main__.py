@@ -9,7 +9,6 @@ import sys
 from contextlib import suppress
 
 from rocinante.gc_tuning import short_process
-lazy from rocinante.cli.deferred_patterns import defer_yaml_patterns
 lazy from rocinante.cli.main import main as run_command
 
 _LONG_RUNNING_COMMANDS = frozenset({"agent", "bench", "dev", "node", "pod"})
@@ -28,7 +27,6 @@ def _run_short_command() -> None:
     """Runs a command with lazy imports, and spares its process from freeing every module and object at the end."""
     sys.set_lazy_imports_filter(_may_import_lazily)
     sys.set_lazy_imports("all")
-    defer_yaml_patterns()
     status: object = None
 
     @atexit.register  # the first handler to be registered is the last to run

@@ -51,7 +51,6 @@ UNQUOTED_IPV6_HINT: Final = 'put an IPv6 address and its port in quotes, such as
 _UNQUOTED_IPV6_PATTERN: Final = r"(?<![^\s\[,])\[[0-9A-Fa-f]{0,4}:[0-9A-Fa-f:.]{1,44}\]:\d"
 _OFF: Final = "off"
 _MERGE_TAG: Final = "tag:yaml.org,2002:merge"
-_IMPLICIT_TAGS: Final = ("tag:yaml.org,2002:null", "tag:yaml.org,2002:bool", _MERGE_TAG)
 
 
 def load_config(path: str | Path) -> tuple[model.ClusterConfig, list[str]]:
@@ -68,17 +67,7 @@ def load_config(path: str | Path) -> tuple[model.ClusterConfig, list[str]]:
     return config, problems.warnings
 
 
-class TagResolver(Resolver):
-    """Recognizes only nulls, booleans and merge keys. Each option parses its own number, so YAML's patterns for numbers
-    and dates would only cost time."""
-
-    yaml_implicit_resolvers = {  # noqa: RUF012  # declared by PyYAML
-        first_character: [(tag, pattern) for tag, pattern in resolvers if tag in _IMPLICIT_TAGS]
-        for first_character, resolvers in Resolver.yaml_implicit_resolvers.items()
-    }
-
-
-class _BoundedYamlLoader(Composer, CParser, TagResolver):
+class _BoundedYamlLoader(Composer, CParser, Resolver):
     """Parses with libyaml, because PyYAML's own parser takes many seconds for thousands of services or limits. Limits
     the number and depth of nodes, and never constructs objects.
 
@@ -87,7 +76,7 @@ class _BoundedYamlLoader(Composer, CParser, TagResolver):
     def __init__(self, text: str, nodes_max: int) -> None:
         CParser.__init__(self, text)
         Composer.__init__(self)
-        TagResolver.__init__(self)
+        Resolver.__init__(self)
         self.nodes_max = nodes_max
         self.nodes = 0
         self.depth = 0

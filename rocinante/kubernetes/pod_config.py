@@ -11,16 +11,10 @@ from typing import Any, Final
 import yaml
 
 from rocinante.config import NO_FILE
-from rocinante.config.load import TagResolver, compose_yaml_file
+from rocinante.config.load import compose_yaml_file
 from rocinante.config.parsers import ConfigDiagnostics
 
 _YAML_STRING_TAG: Final = "tag:yaml.org,2002:str"
-
-
-class _Dumper(yaml.SafeDumper):
-    """Resolves tags like the loader, and therefore writes a number without quotes."""
-
-    yaml_implicit_resolvers = TagResolver.yaml_implicit_resolvers
 
 
 def find_unlisted_pods(
@@ -59,7 +53,7 @@ def add_nodes_to_yaml(file: Path, extra_nodes: Mapping[str, str], secret_file: P
         )
         auth = yaml.MappingNode(cluster.tag, pairs + _to_pairs({"secretFile": str(secret_file)}))
         cluster.value = [pair for pair in cluster.value if pair[0].value != "auth"] + [(_to_scalar("auth"), auth)]
-    text: str = yaml.serialize(document, Dumper=_Dumper)
+    text: str = yaml.serialize(document, Dumper=yaml.SafeDumper)
     return text
 
 

@@ -27,10 +27,8 @@ UNUSED_PARTS = {
     "ipaddress", "rocinante.net.authority", "rocinante.net.request_headers", "rocinante.net.server_events", "signal",
 }  # fmt: skip
 COUNTING_PROGRAM = f"""
-import re, sys
+import sys
 
-compile_pattern = re._compiler.compile
-re._compiler.compile = lambda pattern, flags: print("compiled", ascii(pattern)) or compile_pattern(pattern, flags)
 sys.addaudithook(lambda event, args: event == "open" and str(args[0]).endswith(".yaml") and print("opened-yaml"))
 {PROGRAM}
 """
@@ -62,17 +60,9 @@ def secure_command(tmp_path_factory):
 
 @pytest.mark.parametrize("arguments", ["kv put a b", "status"])
 def test_short_command_with_yaml_and_secret_does_no_needless_work(secure_command, arguments):
-    output = subprocess.check_output([*secure_command, *arguments.split()], text=True)
-    words = output.split()
+    words = subprocess.check_output([*secure_command, *arguments.split()], text=True).split()
     assert words.count("opened-yaml") == 1
-    assert "compiled" in words
-    assert r"\ud7ff" not in output  # the slowest pattern of PyYAML
     assert set(words) & (SLOW_LIBRARIES | UNUSED_PARTS | {"json"}) == {"ssl", "yaml"}
-
-
-def test_short_command_prints_yaml_with_deferred_patterns(command):
-    subprocess.run([*command, "kv", "put", "number", "12"], capture_output=True, check=True)
-    assert "value: '12'" in subprocess.check_output([*command, "kv", "get", "number", "-o", "yaml"], text=True)
 
 
 @pytest.mark.parametrize(("redirection", "status"), [("", 3), (">&-", 3)])
