@@ -15,6 +15,7 @@ from rocinante.agents.balancer.traffic_meter import TrafficMeter
 from rocinante.agents.errors import AgentError
 from rocinante.agents.state_file import JsonStateFile
 from rocinante.backends.evacuation.follower import MoveFollower
+from rocinante.backends.evacuation.handover import Handover
 from rocinante.backends.evacuation.window import WINDOW_S, TrafficWindow
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.readiness import Readiness
@@ -37,6 +38,7 @@ class EvacuationParticipant:
         self._has_move = asyncio.Event()
         self._windows: Mapping[str, TrafficWindow] = {}
         self._hold_changed = asyncio.Event()
+        self._handover = Handover()
 
     @property
     def is_evacuated(self) -> bool:
@@ -45,6 +47,11 @@ class EvacuationParticipant:
     @property
     def is_moving(self) -> bool:
         return self._follower.move is not None
+
+    @property
+    def handover(self) -> str:
+        """Why keepalived must give up the addresses, or ""."""
+        return self._handover.get_reason(self._follower.abandoned_s, time.monotonic())
 
     def update(self, views: Mapping[str, ServiceView]) -> None:
         follower = self._follower
@@ -82,12 +89,14 @@ class EvacuationParticipant:
     async def _measure_windows(self, meter: TrafficMeter, plan: Plan, on_window: Callable[[], None]) -> None:
         samplings = self._follower.samplings
         await self._call(lambda: meter.start(plan, samplings))
+        self._handover.begin_move()
         self._hold_changed.set()
         while True:
             await self._follow_hold(meter, time.monotonic() + WINDOW_S)
             if not self.is_moving or self._follower.samplings != samplings:
                 return
             self._windows = await self._call(meter.read)
+            self._handover.observe(self._windows.values())
             on_window()
 
     async def _follow_hold(self, meter: TrafficMeter, until_s: float) -> None:

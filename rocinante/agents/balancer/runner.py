@@ -337,7 +337,7 @@ class BalancerRunner:
         self._serving = self._host.decide(
             previous, self._backend_path, has_rules=self._synchronizer.has_rules, is_evacuated=evacuation.is_evacuated
         )
-        self._fault_file.update(self._serving)
+        self._fault_file.update(self._serving._replace(handover=self._serving.handover or evacuation.handover))
         if self._serving != previous:  # routes and VRRP priorities follow at once, so the status must too
             self._update_metrics()
         if self._fault != previous_fault:

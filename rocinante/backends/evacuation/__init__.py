@@ -6,7 +6,7 @@ directions is a *leg*.
 | Modules | Purpose |
 | --- | --- |
 | records, state_copies | what the cluster stores about moves and places; the copy of a state for each service |
-| follower | decides on a balancer whether it is evacuated now |
+| follower, handover | whether a balancer is evacuated now; whether it gives back what an abandoned move has brought |
 | window | what a balancer reports about its traffic |
 | run, request_check | the steps of one move, on the node that accepted the request; whether it can begin |
 | fleet, measurements, connections | the balancers that take part; their reports; the history of each connection |

@@ -25,6 +25,9 @@ class MoveFollower:
         self.held: frozenset[str] = frozenset()
         """Those of them whose new connections must wait here (`MoveRecord.held_phase`)."""
         self.is_evacuated = bool(places)
+        self.abandoned_s = -math.inf
+        """The last time at which a move lost its renewals while it led the traffic to this host."""
+        self._is_target = False
         self._renewed_s = -math.inf
         self._ended: set[str] = set()
 
@@ -46,6 +49,7 @@ class MoveFollower:
             self.samplings = {name: record.sampling for name, record in progress.items()}
             is_inside = move.place.lower() in own
             arriving = MovePhase.RETURNING if is_inside else MovePhase.WITHDRAWING
+            self._is_target = move.phase is arriving
             self.held = frozenset(name for name, record in progress.items() if record.held_phase == arriving)
             if is_inside and move.phase is MovePhase.WITHDRAWING:
                 places.add(move.place.lower())
@@ -72,6 +76,8 @@ class MoveFollower:
             if now_s - self._renewed_s >= LEASE_S or move.phase is MovePhase.FINISHED:
                 self._ended = {*self._ended.intersection(moves), move.id}
                 self.move = None
+                if self._is_target and move.phase is not MovePhase.FINISHED:
+                    self.abandoned_s = now_s
             elif move != previous:
                 self._renewed_s = now_s
         if self.move is None:

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from rocinante.backends.evacuation.follower import MoveFollower
+from rocinante.backends.evacuation.handover import HANDOVER_S, Handover
 from rocinante.backends.evacuation.records import (
     LEASE_S,
     TEXT_BYTES_MAX,
@@ -17,6 +18,7 @@ from rocinante.backends.records import decode_enable_marker, decode_intent
 from rocinante.backends.view import ServiceView
 from rocinante.formats.evacuation import MoveAction, MoveOutcome, MovePhase, TrafficMove
 from rocinante.limits import FLOW_APPLICATION_DATA_BYTES_MAX
+from tests.unit.backends.evacuation.packets import TCP, UNDELIVERED, WORKS, Meter
 
 MOVE = TrafficMove("1", MoveAction.EVACUATE, "dc1")
 EVACUATED = MoveRecord(RecordRole.STATE, replace(MOVE, updated_ms=1))
@@ -77,3 +79,26 @@ def test_largest_record_fits_and_is_no_state_of_a_backend():
     assert decode_move_record(data).move.message == "é" * (TEXT_BYTES_MAX // 2) + "..."
     assert decode_intent(data) is None
     assert decode_enable_marker(data) is None
+
+
+@pytest.mark.parametrize(
+    ("place", "last_phase", "is_abandoned"),
+    [("lb2", MovePhase.WITHDRAWING, True), ("lb1", MovePhase.WITHDRAWING, False), ("lb2", MovePhase.SETTLING, False)],
+)
+def test_move_is_abandoned_only_at_its_target_while_it_is_provisional(place, last_phase, is_abandoned):
+    follower = MoveFollower("lb1", {})
+    show(follower, 0, MovePhase.PREPARING, place=place)
+    show(follower, 1, last_phase, place=place)
+    follower.update({}, 1 + LEASE_S)
+    assert (follower.abandoned_s == 1 + LEASE_S) == is_abandoned
+
+
+@pytest.mark.parametrize(("working", "is_handed_over"), [(1, True), (2, False)])
+def test_master_gives_an_abandoned_move_back_only_if_most_connections_stall(working, is_handed_over):
+    meter, handover = Meter(), Handover()
+    for name, events in enumerate([UNDELIVERED] * 2 + [WORKS] * working):
+        meter.record(name, TCP, events, 0)
+    for now_s in 1, 5:
+        handover.observe([meter.read(now_s)])
+    assert bool(handover.get_reason(5, 6)) == is_handed_over
+    assert not handover.get_reason(5, 5 + HANDOVER_S)
