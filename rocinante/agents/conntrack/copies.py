@@ -135,8 +135,17 @@ class Copies:
         traffic = self._traffic
         if entry.tcp_state != ESTABLISHED or flow.value[STATE_OFFSET] != ESTABLISHED:
             return False
+        if self._was_reset_here(flow, entry):
+            return False
         is_first_scan = traffic.role.is_standby or self._table.scan_number <= traffic.takeover_scan + 1
         if is_first_scan and not traffic.has_packets_since_release(flow):
             return True
         is_short = constants.ENDED_FLOW_TIMEOUT_S < entry.timeout_s < constants.ONE_WAY_IDLE_TIMEOUT_S
         return is_short and (flow.written_ms == -1 or bool(self._table.scope.return_addresses))
+
+    def _was_reset_here(self, flow: LocalFlow, entry: ConntrackEntry) -> bool:
+        """Returns whether a recent packet has left a timeout that only a reset explains, and no other gateway has
+        counted the client since. The entry must then expire, which reports the close (flow_removals.py)."""
+        has_recent_packet = self._table.now_ms - flow.packet_ms < 1000 * constants.UNACKNOWLEDGED_TIMEOUT_S // 2
+        is_last_carrier = flow.client_packet_ms != NEVER
+        return entry.timeout_s <= constants.ENDED_FLOW_TIMEOUT_S and has_recent_packet and is_last_carrier

@@ -250,3 +250,16 @@ def test_copy_of_a_long_connection_is_extended_after_its_last_packet_here():
     gateway = create_gateway()
     gateway.add_copy(TCP).packet_ms = NOW
     assert list_extensions_s(gateway, TCP._replace(timeout_s=150)) == [432_000]
+
+
+@pytest.mark.parametrize("history", ["reset", "unacknowledged data", "client has moved"])
+def test_former_master_lets_an_entry_expire_after_a_reset_that_its_kernel_could_not_validate(history):
+    gateway = create_gateway(GatewayRole.ACTIVE)
+    flow, connection = gateway.add_original(TCP), TCP._replace(packets_original=1)
+    gateway.scan(connection)
+    gateway.wait(292 if history == "unacknowledged data" else 2)
+    gateway.set_role(GatewayRole.HOT_STANDBY)
+    if history == "client has moved":
+        gateway.local_flows.traffic.observe_record(flow, make_record(TCP._replace(packets_original=9))[1])
+    gateway.scan(connection._replace(timeout_s=8))
+    assert bool(gateway.local_flows.copies.timeouts_to_extend) == (history != "reset")
