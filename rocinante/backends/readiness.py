@@ -67,6 +67,8 @@ class Readiness(NamedTuple):
     move_phase: str = ""
     """The evacuation, return or drill that it follows."""
     window: TrafficWindow = TrafficWindow()
+    has_stale_probes: bool = False
+    """Whether its `path_fault` may be older than the move."""
     path_fault: PathFault = PathFault()
 
 
@@ -111,6 +113,7 @@ def decode_readiness(message: pb.BalancerReport.Readiness) -> Readiness:
         message.is_local,
         message.sync_delay_ms,
         LeftOut._make(getattr(message.left_out, name) for name in LeftOut._fields),
+        has_stale_probes=message.has_stale_probes,
         path_fault=PathFault(tuple(message.blocked_successors), message.path_fault),
         is_evacuated=message.is_evacuated,
         move_id=message.move_id,

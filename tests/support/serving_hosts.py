@@ -186,7 +186,7 @@ class Gateway(Host):
         return Finding.failed("repair the firewall") if self.drops_requests else PASSED
 
     def list_set(self, _name):
-        return []
+        return {}
 
     def find_host_address(self, _destination):
         return None

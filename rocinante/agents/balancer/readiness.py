@@ -57,6 +57,7 @@ class TakeoverFacts(NamedTuple):
     left_out: Mapping[str, LeftOut] = {}
     path_faults: Mapping[str, PathFault] = {}
     """Both are by service."""
+    has_stale_probes: bool = False
 
 
 def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConfig, rules_problem: str) -> Readiness:
@@ -75,6 +76,7 @@ def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConf
         listen_hosts=zlib.crc32(b" ".join(sorted({item.address for item in config.listen}))),
         sync_delay_ms=facts.sync_delay_ms,
         left_out=facts.left_out.get(config.name, LeftOut()),
+        has_stale_probes=facts.has_stale_probes,
         path_fault=facts.path_faults.get(config.name, PathFault()),
     )
 

@@ -60,6 +60,8 @@ FORWARD_PROBE_INTERVAL_S: Final = 2.0
 WAN_PROBE_INTERVAL_S: Final = 4.0
 WAN_PROBE_TARGETS: Final = 8
 """The interval at which a gateway sends probes from the others' return addresses, and the backends that get them."""
+MOVE_PROBE_ROUNDS: Final = 3
+"""Number of rounds with probes for which a move waits. A translated test is sent in one round and found in the next."""
 ANNOUNCED_ROUTES_TABLE: Final = 167
 ANNOUNCED_ROUTES_PROTOCOL: Final = 167
 """Identifies the routes of `announce`, so that it deletes no others."""

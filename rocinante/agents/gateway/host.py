@@ -19,6 +19,7 @@ from rocinante.agents.balancer.serving import (
 )
 from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.gateway.announcements import Announcements, UnattendedRoutes, was_absent
+from rocinante.agents.gateway.constants import MOVE_PROBE_ROUNDS
 from rocinante.agents.gateway.data_plane import NftablesDataPlane
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.return_rules import ReturnPaths
@@ -55,9 +56,11 @@ class GatewayHost:
         self._zone = zone
         self.down_interface = ""
         self.is_vrrp_member = bool(virtual_addresses)
-        self._had_bgp_session = self._must_share = False
+        self._had_bgp_session = self._must_share = self._has_move = False
         self.passage = PASSED
         self.path_faults: Mapping[str, PathFault] = {}
+        self.probe_rounds = 0
+        """The rounds of probes since the current move began."""
         self.path_problem = ""
         """Why some responses may not reach this gateway."""
         self.has_stale_routes = self.has_vrrp_daemon = False
@@ -120,7 +123,12 @@ class GatewayHost:
         return self._facts.is_evacuated
 
     def share_flows(self) -> None:
-        self._must_share = True
+        self._must_share = self._has_move = True
+
+    def take_move_notice(self) -> bool:
+        """Returns whether the balancer has followed a move since the last call."""
+        has_move, self._has_move = self._has_move, False
+        return has_move
 
     def collect_takeover_facts(self) -> TakeoverFacts:
         """Without a return address, the responses reach only a gateway that shares its other addresses or its site."""
@@ -142,6 +150,7 @@ class GatewayHost:
             self._gateway.sync_delay_ms,
             self._rules.left_out,
             self.path_faults,
+            has_stale_probes=bool(self._rules.return_paths.others) and self.probe_rounds < MOVE_PROBE_ROUNDS,
         )
 
     def select_carried(self, _counts: ConnectionCounts) -> ConnectionCounts:

@@ -58,8 +58,9 @@ class SystemQueries:
     def list_segments(self) -> list[bytes]:
         return [key for version in (4, 6) for key in self.list_set(f"segments{version}")]
 
-    def list_set(self, name: str) -> list[bytes]:
-        return list(self._nftables.list_elements(TABLE_NAME, name))
+    def list_set(self, name: str) -> Mapping[bytes, float]:
+        """Returns the seconds for which each element remains."""
+        return self._nftables.list_elements(TABLE_NAME, name)
 
     def read_firewall_generation(self) -> int:
         """Returns a number that changes with any nftables table but that of the services."""

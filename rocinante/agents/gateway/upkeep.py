@@ -101,8 +101,11 @@ class GatewayUpkeep:
     def _probe_wan(self, plan: Plan, now_s: float) -> None:
         """The active gateway of a pair tests for both, because they have the same return address."""
         tested = {} if self._gateway.is_standby else plan
-        self._wan_probe.run_round(tested, self._plane.return_paths, self._plane.carried_counts, now_s)
+        is_moving = self._host.take_move_notice()
+        paths = self._plane.return_paths
+        self._wan_probe.run_round(tested, paths, self._plane.carried_counts, now_s, is_urgent=is_moving)
         self._host.path_faults = self._wan_probe.faults
+        self._host.probe_rounds = self._host.probe_rounds + 1 if is_moving else 0
 
     def _check_announced_routes(self) -> None:
         """Finds routes that no longer follow the decision. A host without any does not use `announce`."""

@@ -67,7 +67,7 @@ class _Failures(NamedTuple):
 class ProbeNetwork(Protocol):
     """`SystemQueries` describes the methods."""
 
-    def list_set(self, name: str) -> Sequence[bytes]: ...
+    def list_set(self, name: str) -> Mapping[bytes, float]: ...
 
     def find_host_address(self, destination: bytes) -> bytes | None: ...
 
@@ -93,14 +93,21 @@ class WanProbe:
         """By service. Any thread may read it."""
 
     def run_round(
-        self, plan: Plan, paths: ReturnPaths, carried: Mapping[str, Mapping[Backend, int]], now_s: float
+        self,
+        plan: Plan,
+        paths: ReturnPaths,
+        carried: Mapping[str, Mapping[Backend, int]],
+        now_s: float,
+        *,
+        is_urgent: bool = False,
     ) -> None:
-        """`carried` has the number of this gateway's connections to each backend."""
+        """`carried` has the number of this gateway's connections to each backend. An urgent round begins a cycle even
+        if none is due."""
         if self._sent:
             self._finish_probes(paths, is_timely=now_s - self._started_s <= _NOTICE_DELAY_S_MAX)
         if not (plan and paths.others):
             self.faults = {}
-        elif now_s - self._started_s >= constants.WAN_PROBE_INTERVAL_S:
+        elif is_urgent or now_s - self._started_s >= constants.WAN_PROBE_INTERVAL_S:
             self._started_s = now_s
             own = {len(address): address for address in paths.own}
             datagrams = {
@@ -185,15 +192,17 @@ class WanProbe:
         return {key for name in names for key in self._network.list_set(name)}
 
     def _find_translations(self, paths: ReturnPaths) -> dict[tuple[int, int, bytes], bytes]:
-        """Returns the source with which the tests arrive, by successor, protocol and own address. One that is unchanged
-        refutes all others, so a repair counts at once."""
+        """Returns the source with which the tests arrive, by successor, protocol and own address. The newest one
+        counts, so that a fault and its repair show at once."""
         known = set(map(_hash_address, paths.others))
         sources: dict[tuple[int, int, bytes], bytes] = {}
         for own in sorted(paths.own):
-            for key in sorted(self._network.list_set(f"sources{get_ip_version(own)}")):
-                source, protocol, header = key[: len(own)], key[len(own)], key[len(own) + 4 :]
+            lifetimes_s = self._network.list_set(f"sources{get_ip_version(own)}")
+            for key in sorted(lifetimes_s, key=lifetimes_s.__getitem__):
+                source, protocol = key[: len(own)], key[len(own)]
+                header = key[len(own) + 4 :]
                 successor = int.from_bytes(header[4:8] if protocol == _TCP else header[8:12])
-                if successor in known and sources.get((successor, protocol, own)) != own:
+                if successor in known:
                     sources[successor, protocol, own] = source
         return {key: source for key, source in sources.items() if source != key[2]}
 

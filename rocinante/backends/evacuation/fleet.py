@@ -104,6 +104,8 @@ class Fleet:
 
     def explain_risk(self, action: MoveAction) -> str:
         """Returns why the reports forbid the move, or "". An earlier failure does not: only a move refutes it."""
+        if stale := [item for _, item in self.reporting if item.readiness.move_id and item.readiness.has_stale_probes]:
+            return f"{stale[0]} has not finished testing its paths"
         if action is not MoveAction.RETURN:
             if not self.inside:  # they have been forgotten
                 return self.describe_empty()

@@ -486,7 +486,7 @@ class BalancerReport(_message.Message):
         is_offloaded: bool
         def __init__(self, time_ms: _Optional[int] = ..., sampling: _Optional[int] = ..., requests: _Optional[int] = ..., responses: _Optional[int] = ..., routed: _Optional[int] = ..., sightings: _Optional[bytes] = ..., connections: _Optional[int] = ..., is_offloaded: _Optional[bool] = ...) -> None: ...
     class Readiness(_message.Message):
-        __slots__ = ("state", "reason", "is_replicated", "takeover_group", "has_bgp_session", "lagging_links", "sessions", "listen_hosts", "has_vrrp_daemon", "is_local", "sync_delay_ms", "left_out", "blocked_successors", "path_fault", "is_evacuated", "move_id", "move_phase", "window_number", "sampling", "traffic", "window")
+        __slots__ = ("state", "reason", "is_replicated", "takeover_group", "has_bgp_session", "lagging_links", "sessions", "listen_hosts", "has_vrrp_daemon", "is_local", "sync_delay_ms", "left_out", "blocked_successors", "path_fault", "is_evacuated", "move_id", "move_phase", "window_number", "sampling", "traffic", "has_stale_probes", "window")
         STATE_FIELD_NUMBER: _ClassVar[int]
         REASON_FIELD_NUMBER: _ClassVar[int]
         IS_REPLICATED_FIELD_NUMBER: _ClassVar[int]
@@ -507,6 +507,7 @@ class BalancerReport(_message.Message):
         WINDOW_NUMBER_FIELD_NUMBER: _ClassVar[int]
         SAMPLING_FIELD_NUMBER: _ClassVar[int]
         TRAFFIC_FIELD_NUMBER: _ClassVar[int]
+        HAS_STALE_PROBES_FIELD_NUMBER: _ClassVar[int]
         WINDOW_FIELD_NUMBER: _ClassVar[int]
         state: str
         reason: str
@@ -528,8 +529,9 @@ class BalancerReport(_message.Message):
         window_number: int
         sampling: int
         traffic: _containers.RepeatedScalarFieldContainer[int]
+        has_stale_probes: bool
         window: BalancerReport.Window
-        def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., is_replicated: _Optional[bool] = ..., takeover_group: _Optional[int] = ..., has_bgp_session: _Optional[bool] = ..., lagging_links: _Optional[_Iterable[str]] = ..., sessions: _Optional[int] = ..., listen_hosts: _Optional[int] = ..., has_vrrp_daemon: _Optional[bool] = ..., is_local: _Optional[bool] = ..., sync_delay_ms: _Optional[int] = ..., left_out: _Optional[_Union[BalancerReport.LeftOut, _Mapping]] = ..., blocked_successors: _Optional[_Iterable[int]] = ..., path_fault: _Optional[str] = ..., is_evacuated: _Optional[bool] = ..., move_id: _Optional[str] = ..., move_phase: _Optional[str] = ..., window_number: _Optional[int] = ..., sampling: _Optional[int] = ..., traffic: _Optional[_Iterable[int]] = ..., window: _Optional[_Union[BalancerReport.Window, _Mapping]] = ...) -> None: ...
+        def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., is_replicated: _Optional[bool] = ..., takeover_group: _Optional[int] = ..., has_bgp_session: _Optional[bool] = ..., lagging_links: _Optional[_Iterable[str]] = ..., sessions: _Optional[int] = ..., listen_hosts: _Optional[int] = ..., has_vrrp_daemon: _Optional[bool] = ..., is_local: _Optional[bool] = ..., sync_delay_ms: _Optional[int] = ..., left_out: _Optional[_Union[BalancerReport.LeftOut, _Mapping]] = ..., blocked_successors: _Optional[_Iterable[int]] = ..., path_fault: _Optional[str] = ..., is_evacuated: _Optional[bool] = ..., move_id: _Optional[str] = ..., move_phase: _Optional[str] = ..., window_number: _Optional[int] = ..., sampling: _Optional[int] = ..., traffic: _Optional[_Iterable[int]] = ..., has_stale_probes: _Optional[bool] = ..., window: _Optional[_Union[BalancerReport.Window, _Mapping]] = ...) -> None: ...
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     CHECK_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]

@@ -6,13 +6,13 @@ import os
 import re
 import subprocess
 import sys
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
 
 from tests.e2e.layer4 import routed_lab
 from tests.e2e.layer4.applications import Application
-from tests.e2e.layer4.echo import ONE_WAY, TCP, assert_all_work, open_flows
+from tests.e2e.layer4.echo import ONE_WAY, TCP, UDP, Caller, assert_all_work, open_flows
 from tests.e2e.layer4.moves import (
     assert_moves,
     finish_move,
@@ -23,6 +23,7 @@ from tests.e2e.layer4.moves import (
     wait_for_end_of_moves,
     wait_for_states,
 )
+from tests.e2e.layer4.planted_faults import masquerade_wan
 from tests.e2e.layer4.routed_lab import RoutedLab, describe_echo, start_echo_servers
 from tests.e2e.layer4.sites import SERVICE
 from tests.support.tools import requires
@@ -127,6 +128,20 @@ def test_firewall_that_resets_the_backends_is_unsafe_with_their_number(lab, appl
     assert f"has broken {application.counts['lost']} connections" in read_result(lab)["result"]
     assert_moves(lab.nodes[1], "drill", "dc1")
     assert read_result(lab)["outcome"] == "safe"
+
+
+def test_drill_is_refused_for_a_translation_that_has_just_begun(lab):
+    """No gateway could see that the backends take these flows for strangers."""
+    with ExitStack() as stack:
+        flows = open_flows(stack, lab.clients, routed_lab.SOURCES[:10], [UDP])
+        stack.enter_context(closing(Caller(flows)))
+        stack.enter_context(masquerade_wan(lab, "udp"))
+        move = run_move(lab.nodes[1], "drill", "dc1")
+    assert move["outcome"] == "refused"
+    assert "the network translates their source" in move["message"]
+    lab.wait_for(
+        "the repair is noticed", lambda: "translates" not in str(lab.nodes[1].get("failover/status")["services"])
+    )
 
 
 def test_connections_that_begin_during_a_move_survive_its_undoing(lab, application):

@@ -3,7 +3,7 @@
 from unittest import mock
 
 from rocinante.cli import backend, backend_wait
-from tests.unit.server.monitoring.test_idle_connections import Gateways
+from tests.unit.server.monitoring.idle_gateways import Gateways
 
 
 def test_idle_time_is_not_printed_at_each_change(monkeypatch, capsys):

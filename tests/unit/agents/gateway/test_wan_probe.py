@@ -8,7 +8,7 @@ from socket import IPPROTO_TCP, IPPROTO_UDP
 
 import pytest
 
-from rocinante.agents.gateway.constants import RETURN_PORTS
+from rocinante.agents.gateway.constants import MOVE_PROBE_ROUNDS, RETURN_PORTS
 from rocinante.agents.gateway.packets import RST, SYN, encode_packet
 from rocinante.agents.gateway.return_rules import NOTICE_PORT, PROBE_SET_TIMEOUTS_S, ReturnPaths
 from rocinante.agents.gateway.wan_probe import WanProbe
@@ -37,7 +37,8 @@ class Site:
         self.probe = WanProbe(self)
 
     def list_set(self, name):
-        return [key for key, deadline_s in self.sets[name].items() if deadline_s > self.network.now_s]
+        now_s = self.network.now_s
+        return {key: deadline_s - now_s for key, deadline_s in self.sets[name].items() if deadline_s > now_s}
 
     def record(self, name, key):
         self.sets[name][key] = self.network.now_s + PROBE_SET_TIMEOUTS_S[name.rstrip("4")]
@@ -78,14 +79,14 @@ class Network:
     def filter_foreign_sources(self):
         self.successor.path = lambda packet: None if packet.source == OWNER else packet
 
-    def run(self, seconds):
+    def run(self, seconds, *, is_urgent=False):
         """Returns all reasons that either gateway has had meanwhile."""
         reasons = set()
         for _ in range(seconds):
             self.now_s += 1
             for site in self.owner, self.successor:
                 if site.is_running:
-                    site.probe.run_round(site.plan, site.paths, site.carried, self.now_s)
+                    site.probe.run_round(site.plan, site.paths, site.carried, self.now_s, is_urgent=is_urgent)
                 reasons.update(fault.reason for fault in site.probe.faults.values())
         return reasons
 
@@ -123,6 +124,13 @@ def test_translation_is_named_for_the_services_of_its_protocol(network, protocol
     network.successor.path = lambda packet: packet
     network.run(8)
     assert not network.run(30)
+
+
+@pytest.mark.parametrize("seconds", range(16, 20))
+def test_new_translation_is_found_in_the_rounds_for_which_a_move_waits(network, seconds):
+    assert not network.run(seconds)
+    network.successor.path = lambda packet: packet._replace(source=NAT)
+    assert network.run(MOVE_PROBE_ROUNDS, is_urgent=True)
 
 
 def test_udp_backend_is_probed_with_the_datagram_of_its_check(network):

@@ -542,3 +542,8 @@ def test_late_report_does_not_change_the_time_of_its_packets():
 def test_agent_of_the_previous_release_reports_its_counts():
     message = pb.BalancerReport.Readiness(state="active", window_number=3, sampling=2, traffic=range(10, 24))
     assert decode_readiness(message).window == TrafficWindow(3, 2, requests=10, responses=11, routed=16)
+
+
+def test_move_waits_for_probes_that_are_newer_than_it(sites):
+    sites.readiness[3] = READY._replace(has_stale_probes=True)
+    assert sites.move("drill", "dc1").message == "refused: lb3 in dc2 has not finished testing its paths"

@@ -3,22 +3,10 @@
 import pytest
 
 from rocinante.backends.drains import has_doubts
-from rocinante.backends.records import CONNTRACK_AGENT
 from rocinante.formats.backends import BackendState
-from tests.unit.server.monitoring.fleet import IDLE, Fleet
+from tests.unit.server.monitoring.fleet import IDLE
+from tests.unit.server.monitoring.idle_gateways import Gateways
 from tests.unit.server.monitoring.status_records import START_MS
-
-
-class Gateways(Fleet):
-    """lb1 has three connections that have been idle for 12.5 minutes."""
-
-    def __init__(self, state=BackendState.DRAINING):
-        super().__init__()
-        self.change(state)
-        self.count(1, 3, 750)
-
-    def count(self, instance, connections, idle_s, kind=CONNTRACK_AGENT, **fields):
-        self.confirm(instance, IDLE._replace(connections=connections, idle_s=idle_s), kind=kind, **fields)
 
 
 def test_drain_names_the_idle_time_and_what_ends_the_connections():
