@@ -6,7 +6,7 @@ import pytest
 from rocinante.agents.conntrack.entry import PROBE_ZONE
 from rocinante.formats.failover import FAULT_DETECTION_MS
 from tests.e2e.layer4 import pair_lab, routed_lab
-from tests.e2e.layer4.echo import assert_all_work, describe_services, open_flows
+from tests.e2e.layer4.echo import describe_services
 from tests.e2e.layer4.moves import BusyClients, run_move, wait_for_states
 from tests.e2e.layer4.own_packets import list_disturbed, record_own_packets
 from tests.e2e.layer4.pair_lab import PairLab
@@ -134,10 +134,12 @@ class TestRoutedDatacenters:
         assert run_move(node, "evacuate", "dc1", "--force")["has_succeeded"]
         wait_for_states(node, "evacuated", "evacuated", "active")
         lab.wait_for_route(lab.routers[2], "10.255.1.1", "10.2.1.11")
-        flows = open_flows(lab, lab.clients, SOURCES[:6])
-        with drop_forwarded(lab.routers[1], f"oifname wan0 ip saddr 10.255.2.0/24 th dport {PORT}"):
+        with (
+            BusyClients(lab.clients, SOURCES[:6]) as clients,
+            drop_forwarded(lab.routers[1], f"oifname wan0 ip saddr 10.255.2.0/24 th dport {PORT}"),
+        ):
             log = lab.gateways[2].directory / "agent.log"
             lab.wait_for("dc2 logs the fault", lambda: "its packets from 10.255.2.1 do not reach" in log.read_text())
             wait_for_new_reports(node)
             assert_refused(node, "return", "dc1", "could not continue the connections of gateway21 in dc2")
-            assert_all_work(flows)
+            clients.assert_all_work()
