@@ -10,10 +10,12 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
 
-from tests.e2e.layer4 import routed_lab
+from tests.compatibility.released import PREVIOUS_RELEASE, extract_release
+from tests.e2e.layer4 import pair_lab, routed_lab
 from tests.e2e.layer4.applications import Application
 from tests.e2e.layer4.echo import ONE_WAY, TCP, UDP, Caller, assert_all_work, open_flows
 from tests.e2e.layer4.moves import (
+    BusyClients,
     assert_moves,
     finish_move,
     read_service,
@@ -23,6 +25,7 @@ from tests.e2e.layer4.moves import (
     wait_for_end_of_moves,
     wait_for_states,
 )
+from tests.e2e.layer4.pair_lab import PairLab
 from tests.e2e.layer4.planted_faults import masquerade_wan
 from tests.e2e.layer4.routed_lab import RoutedLab, describe_echo, start_echo_servers
 from tests.e2e.layer4.sites import SERVICE
@@ -183,3 +186,18 @@ def test_forced_return_ends_an_evacuation_while_the_wan_is_cut(lab, application)
             lab.wait_for_route(lab.internet, SERVICE, "10.1.8.2")
             assert_all_work(flows)
     assert application.counts == {"worked": POOL_SIZE}
+
+
+@requires("keepalived")
+def test_rolling_upgrade_evacuates_gateways_of_the_previous_release(tmp_path_factory):
+    with PairLab(tmp_path_factory.mktemp("lab")) as lab:
+        lab.boot_both(extract_release(PREVIOUS_RELEASE))
+        with BusyClients(lab.clients, pair_lab.SOURCES[:8]) as clients:
+            assert_moves(lab.node, "evacuate", "gateway1")
+            lab.gateways[0].upgrade_agent()
+            lab.wait_until_healthy()
+            assert not lab.gateways[0].holds_address
+            move = run_move(lab.node, "return", "gateway1")
+            assert move["outcome"] == "moved"
+            assert "connections per second arrive there" in move["message"]
+            clients.assert_all_work()
