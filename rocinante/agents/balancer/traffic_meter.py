@@ -17,6 +17,6 @@ class TrafficMeter(Protocol):
         """Returns the traffic of each of them. It is called once in each `WINDOW_S`."""
 
     def hold(self, services: Set[str]) -> None:
-        """Drops the SYNs of just these services, as long as no older connection of theirs passes in both directions."""
+        """Drops the SYNs of just these services, as long as no older connection of theirs makes progress here."""
 
     def stop(self) -> None: ...

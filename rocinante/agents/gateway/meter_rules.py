@@ -9,8 +9,8 @@ when. The rules keep their own state in further sets:
 | acks, acknowledging | the acknowledgment numbers that have been noted; the senders that have such a number |
 | sent, resent | the data segments that have been noted; those sent a second time |
 | ack_pause, data_pause | the senders of which one was just noted, so that no connection can fill those sets |
-| held | the frontends that drop SYNs, unless they are also in the next two |
-| requested, responded | the frontends with a recent packet of an older connection, in each direction |
+| held | the frontends that drop SYNs, unless they are also in the next set |
+| working | the frontends of which a connection has just made progress |
 | routed | the connections of other gateways, whose responses this host forwards unchanged |
 
 Conntrack's counters cannot replace this, because they also count retransmissions and the packets that are dropped."""
@@ -39,7 +39,7 @@ NOTE_PAUSE_S: Final = 0.4
 ACK_RETENTION_S: Final = 15.0
 """A connection that is idle for longer needs two further acknowledgment numbers to show progress."""
 SEGMENT_RETENTION_S: Final = 5.0
-PASSAGE_RETENTION_S: Final = 2.0
+WORKING_RETENTION_S: Final = 2.0
 """It is shorter than the time that a drill spends away from the place."""
 HOLD_S_MAX: Final = 25.0
 """Time after which SYNs pass again, even if the agent has died."""
@@ -52,7 +52,6 @@ class _Direction(NamedTuple):
     frontend: str
     """The first letters of the address and port fields that have them."""
     hook: str
-    passage_set: str
     packet: Event
     ack: Event
     retransmission: Event
@@ -63,7 +62,6 @@ _REQUESTS: Final = _Direction(
     client="s",
     frontend="d",
     hook="prerouting priority raw - 2",
-    passage_set="requested",
     packet=Event.REQUEST,
     ack=Event.CLIENT_ACK,
     retransmission=Event.CLIENT_RETRANSMISSION,
@@ -73,7 +71,6 @@ _RESPONSES: Final = _Direction(
     client="d",
     frontend="s",
     hook="postrouting priority srcnat + 2",
-    passage_set="responded",
     packet=Event.RESPONSE,
     ack=Event.BACKEND_ACK,
     retransmission=Event.BACKEND_RETRANSMISSION,
@@ -126,7 +123,7 @@ def _declare_sets(header: str) -> Iterator[str]:
         **dict.fromkeys(("sent", "resent"), (f"{sender} . tcp sequence", SEGMENT_RETENTION_S)),
         **dict.fromkeys(("ack_pause", "data_pause"), (sender, NOTE_PAUSE_S)),
         "held": (f"type {end}", HOLD_S_MAX),
-        **dict.fromkeys(("requested", "responded"), (f"type {end}", PASSAGE_RETENTION_S)),
+        "working": (f"type {end}", WORKING_RETENTION_S),
         "routed": (sender, WINDOW_S),
     }
     for name, (key, timeout_s) in keys_and_timeouts_s.items():
@@ -136,7 +133,8 @@ def _declare_sets(header: str) -> Iterator[str]:
 
 def _declare_record_chains(header: str, direction: _Direction) -> Iterator[str]:
     suffix = f"{direction.name}_{header}"
-    connection = f"{_format_end(header, direction.client)} . {_format_end(header, direction.frontend)}"
+    frontend = _format_end(header, direction.frontend)
+    connection = f"{_format_end(header, direction.client)} . {frontend}"
     sender = _format_sender(header)
     ack, segment = f"{sender} . tcp ackseq", f"{sender} . tcp sequence"
 
@@ -147,7 +145,7 @@ def _declare_record_chains(header: str, direction: _Direction) -> Iterator[str]:
         f"ack_{suffix}",
         f"{ack} @acks_{header} update @acks_{header} {{ {ack} }} update @acknowledging_{header} {{ {sender} }} return",
         record(direction.ack),
-        f"{sender} @acknowledging_{header} {record(Event.PROGRESS)}",
+        f"{sender} @acknowledging_{header} {record(Event.PROGRESS)} update @working_{header} {{ {frontend} }}",
         f"{sender} != @ack_pause_{header} add @ack_pause_{header} {{ {sender} }} add @acks_{header} {{ {ack} }} "
         f"update @acknowledging_{header} {{ {sender} }}",
     )
@@ -176,15 +174,11 @@ def _declare_sample_chain(header: str, direction: _Direction, sampling: int) -> 
     suffix = f"{direction.name}_{header}"
     frontend = _format_end(header, direction.frontend)
     selection = f"jhash {_format_end(header, direction.client)} mod {sampling} seed 1 == 0 " * (sampling > 1)
-    holds = (
-        f"tcp flags & syn != 0 {frontend} @held_{header} {frontend} != @{item.passage_set}_{header} drop"
-        for item in (_REQUESTS, _RESPONSES)
-    )
+    hold = f"tcp flags & syn != 0 {frontend} @held_{header} {frontend} != @working_{header} drop"
     yield from _declare_chain(
         f"sample{sampling}_{suffix}",
-        f"tcp flags & (syn | rst) == 0 update @{direction.passage_set}_{header} {{ {frontend} }}",
         f"{selection}jump record_{suffix}",
-        *(holds if direction is _REQUESTS else ()),
+        *([hold] if direction is _REQUESTS else []),
     )
 
 

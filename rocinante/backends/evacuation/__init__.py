@@ -11,6 +11,7 @@ directions is a *leg*.
 | run, request_check | the steps of one move, on the node that accepted the request; whether it can begin |
 | fleet, measurements, connections | the balancers that take part; their reports; the history of each connection |
 | findings, connection_verdict, rate_verdict | what the traffic of one service shows, at gateways and at directors |
+| new_connections | the same for the connections that begin during a move |
 | verdict, aftermath | how a leg ends; what a failed one has cost |
 | messages | the results as text |
 """

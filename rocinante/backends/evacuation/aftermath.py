@@ -5,7 +5,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from rocinante.backends.evacuation.connections import Connection
-from rocinante.backends.evacuation.findings import Fate, Verdict
+from rocinante.backends.evacuation.findings import STALL_S, Fate, Verdict
 from rocinante.backends.evacuation.measurements import Measurements
 from rocinante.backends.evacuation.rate_verdict import has_recovered
 from rocinante.backends.evacuation.verdict import Assessment
@@ -69,6 +69,10 @@ class Aftermath:
                 state = self._describe_pause(connection)
                 # A fault can be found before a silent connection would have sent its next packet.
                 counts[state] += was_interrupted or state != "resumed"
+        # A connection that has begun at the target keeps that gateway's return address, and may stay on its path.
+        leg = self._failure.leg
+        later = (item for item in self._measured.services[name].connections if item.opened_s > leg.start_s)
+        counts["stalled"] += sum(item.stalled_s < self._measured.complete_s - STALL_S for item in later)
         return Damage(**counts)
 
     def _describe_pause(self, connection: Connection) -> str:

@@ -10,7 +10,18 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from rocinante.backends.evacuation.connections import MARGIN_S, NEVER, Connection
-from rocinante.backends.evacuation.findings import BASELINE_S, SILENCE_S, STALL_S, Fate, Finding, Leg, Obstacle, Verdict
+from rocinante.backends.evacuation.findings import (
+    BASELINE_S,
+    FAILURES_MIN,
+    SILENCE_S,
+    STALL_S,
+    Fate,
+    Finding,
+    Leg,
+    Obstacle,
+    Verdict,
+)
+from rocinante.backends.evacuation.new_connections import NewConnections
 from rocinante.backends.evacuation.window import ConnectionKind, Event
 
 _REGULAR_SECONDS: Final = 3
@@ -18,8 +29,6 @@ _REGULAR_SECONDS: Final = 3
 _SILENT_SHARE_MAX: Final = 0.1
 _BROKEN_SHARE_MAX: Final = 0.02
 """Clients finish and vanish at any time, so a large service always has a few of each."""
-_UNFOLLOWED_MIN: Final = 3
-"""Number of new or idle connections from which their failure counts. Fewer may be scanners or dead clients."""
 _INTERRUPTED: Final = Fate.RESET, Fate.STALLED, Fate.RETRANSMITTING
 _RECENT_S: Final = 1.5
 """A move is confirmed only this soon after some progress. The path can still change after the first packets."""
@@ -41,18 +50,20 @@ class _Judgment:
         self._regular = frozenset(filter(self._was_regular, followed))
         self._fates = {item: self._find_fate(item) for item in followed}
         later = [item for item in connections if item.first_s > leg.start_s and not item.is_udp]
-        # A lone reset responds to a forged packet, or to a gateway that ends a connection which was cut earlier.
-        woken = (item for item in later if item.opened_s == NEVER and item.packet_s > NEVER)
+        # Without a packet of its client, a reset may end a connection that was abandoned or cut before the move.
+        woken = (item for item in later if item.opened_s == NEVER and item.requested_s < math.inf)
         self._woken = {item: self._find_fate(item) for item in woken}
         """The older connections that were idle before the move, so that their old path is unknown."""
-        self._new = [item for item in later if item.opened_s > held_until_s]
+        self._new = NewConnections(connections, leg, now_s, held_until_s)
 
     def conclude(self) -> Finding:
         fates = self._fates | {item: fate for item, fate in self._woken.items() if fate in _INTERRUPTED}
         if self._has_too_many(Fate.RESET, Fate.STALLED):
             verdict, obstacle = Verdict.BROKEN, _locate_obstacle(fates)
-        elif self._has_failing_handshakes(STALL_S):
+        elif self._new.is_fault:
             verdict, obstacle = Verdict.BROKEN, Obstacle.NEW_CONNECTIONS
+        elif self._new.have_ceased:
+            verdict, obstacle = Verdict.STOPPED, Obstacle.BEFORE_BALANCER
         else:
             families: dict[ConnectionKind, dict[Connection, Fate]] = defaultdict(dict)
             for connection, fate in self._fates.items():
@@ -66,10 +77,10 @@ class _Judgment:
             self._regular,
             paused=frozenset(filter(self._has_paused, fates)),
             changed_s=self._find_change_s(),
-            is_suspect=self._has_too_many(*_INTERRUPTED) or self._has_failing_handshakes(MARGIN_S),
+            is_suspect=self._has_too_many(*_INTERRUPTED) or self._new.is_suspect,
             has_carried_on=any(item.progress_s > self._switch_s + MARGIN_S for item in self._regular),
-            new_connections=sum(item.last_s[Event.REQUEST] > NEVER for item in self._new),
-            failed_connections=sum(self._has_failed(item, STALL_S) for item in self._new),
+            do_new_connections_work=self._new.do_work,
+            failed_connections=self._new.failures,
         )
 
     def _was_carried(self, connection: Connection) -> bool:
@@ -82,7 +93,7 @@ class _Judgment:
             return False
         if connection.is_udp:
             return bool(connection.active_s) and connection.active_s[0] <= start_s
-        return connection.opened_s == NEVER or connection.last_s[Event.REQUEST] > NEVER
+        return connection.requested_s <= start_s  # a backend also retransmits to a client that has left
 
     def _was_regular(self, connection: Connection) -> bool:
         start_s = self._leg.start_s
@@ -148,7 +159,8 @@ class _Judgment:
     def _has_too_many(self, *faults: Fate) -> bool:
         followed = sum(fate in faults for fate in self._fates.values())
         woken = sum(fate in faults for fate in self._woken.values())
-        return followed > _BROKEN_SHARE_MAX * len(self._fates) or _is_majority(woken, len(self._woken))
+        has_most_woken = woken >= FAILURES_MIN and 2 * woken > len(self._woken)
+        return followed > _BROKEN_SHARE_MAX * len(self._fates) or has_most_woken
 
     def _find_change_s(self) -> float:
         packet_s = max((item.packet_s for item in self._fates), default=NEVER)
@@ -160,29 +172,6 @@ class _Judgment:
     def _find_resumption_s(self, connection: Connection) -> float:
         index = bisect_right(connection.active_s, self._find_crossing_s(connection))
         return connection.active_s[index] if index < len(connection.active_s) else connection.progress_s
-
-    def _has_failed(self, connection: Connection, patience_s: float) -> bool:
-        """Returns whether a new connection has failed. A scanner gets its response, and does not repeat its SYN."""
-        last_s = connection.last_s
-        if last_s[Event.REQUEST] > NEVER:
-            return self._now_s - connection.stalled_s >= patience_s
-        is_unanswered = last_s[Event.RESPONSE] == NEVER or last_s[Event.SYN] > connection.opened_s + MARGIN_S
-        return is_unanswered and self._now_s - connection.opened_s >= patience_s
-
-    def _has_failing_handshakes(self, patience_s: float) -> bool:
-        """Returns whether most new connections fail, unless they did so on the old path too."""
-        if not _is_majority(sum(self._has_failed(item, patience_s) for item in self._new), self._count_new(patience_s)):
-            return False
-        earlier = [item for item in self._connections if NEVER < item.opened_s <= self._leg.start_s - MARGIN_S]
-        return 2 * sum(self._has_failed(item, patience_s) for item in earlier) <= len(earlier)
-
-    def _count_new(self, age_s_min: float) -> int:
-        """Counts the new connections that work, or have had the time to fail."""
-        return sum(item.last_s[Event.REQUEST] > NEVER or self._now_s - item.opened_s >= age_s_min for item in self._new)
-
-
-def _is_majority(failures: int, connections: int) -> bool:
-    return failures >= _UNFOLLOWED_MIN and 2 * failures > connections
 
 
 def _locate_obstacle(fates: Mapping[Connection, Fate]) -> Obstacle:

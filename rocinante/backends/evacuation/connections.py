@@ -25,6 +25,7 @@ class Connection:
         "opened_s",
         "outside_s",
         "rejected_s",
+        "requested_s",
     )
 
     def __init__(self, kind: ConnectionKind, first_s: float) -> None:
@@ -39,7 +40,7 @@ class Connection:
         """About one time for each second in which it was active. A UDP flow is active if it gets responses."""
         self.opened_s = NEVER
         """Its first SYN, unless it is older than the measurement."""
-        self.closed_s = self.rejected_s = math.inf
+        self.requested_s = self.closed_s = self.rejected_s = math.inf
         """Its first packets of those kinds."""
         self._stalls_s = [NEVER, NEVER]
         """The first retransmissions of the client and the backend that have not been acknowledged."""
@@ -76,6 +77,7 @@ class Connection:
         self.first_s = min(self.first_s, *times_s.values())
         if self.opened_s == NEVER:
             self.opened_s = times_s.get(Event.SYN, NEVER)
+        self.requested_s = min(self.requested_s, times_s.get(Event.REQUEST, math.inf))
         self.closed_s = min(self.closed_s, times_s.get(Event.CLOSE, math.inf))
         self.rejected_s = min(self.rejected_s, times_s.get(Event.REJECTION, math.inf))
         (self.inside_s if is_inside else self.outside_s).append(max(times_s.values()))

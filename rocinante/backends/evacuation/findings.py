@@ -10,6 +10,8 @@ STALL_S: Final = 3.0
 """Time without progress after which retransmissions are a fault. A shorter pause is normal while routes converge."""
 SILENCE_S: Final = 4.0
 """Time for which a move waits for silent connections, unless further ones continue meanwhile."""
+FAILURES_MIN: Final = 3
+"""Number of new or idle connections from which their failure counts. Fewer may be scanners or dead clients."""
 BASELINE_S: Final = 5.0
 """The time before a move that shows which traffic can be expected during it."""
 
@@ -19,6 +21,11 @@ class Leg(NamedTuple):
 
     start_s: float
     is_return: bool
+
+    def has_only_target(self, connection: Connection) -> bool:
+        """Returns whether a connection has used the new path from its beginning. After a return, one direction may
+        still pass the source."""
+        return bool(connection.inside_s) == self.is_return
 
 
 class Verdict(IntEnum):
@@ -90,8 +97,8 @@ class Finding(NamedTuple):
     """Whether the verdict becomes BROKEN unless the retransmissions end soon."""
     has_carried_on: bool = False
     """Whether a regular connection has made progress since the first packet reached the target."""
-    new_connections: int = 0
+    do_new_connections_work: bool = False
     failed_connections: int = 0
-    """The TCP connections that began during the move and work, and those that have failed."""
+    """The connections that began during the move, and got no response or have stalled."""
     rates: Rates | None = None
     """The traffic at the target, instead of the connections."""

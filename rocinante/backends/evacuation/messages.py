@@ -30,8 +30,8 @@ _OBSTACLES: Final = {
         "connections whose beginning it has not seen, or a NAT between there and the backends"
     ),
     Obstacle.NEW_CONNECTIONS: (
-        "Likely causes: a firewall that drops them at {hosts} or on the way to its backends, or a missing route to "
-        "its return address"
+        "Likely causes: a firewall that drops them at {hosts} or on the way to its backends, a smaller MTU, or a "
+        "missing route to its return address"
     ),
 }
 _OTHER_FATES: Final = {
@@ -55,7 +55,7 @@ def describe_success(assessment: Assessment) -> str:
     else:
         message = f"moved to {_name_targets(assessment)} after {assessment.left_s - assessment.leg.start_s:.1f} s"
     message += f": {_describe_traffic(assessment, verified)}"
-    if any(assessment.findings[name].new_connections for name in verified):
+    if _do_new_connections_work(assessment):
         message += "; new connections work"
     if others := assessment.findings.keys() - verified:
         message += f" (too little traffic to verify {join_names(sorted(others))})"
@@ -113,15 +113,20 @@ def _describe_traffic(assessment: Assessment, services: Sequence[str]) -> str:
         add, unit = (max, "packets") if counted[0].are_packets else (sum, "connections")
         requests, responses = add(item.requests for item in counted), add(item.responses for item in counted)
         parts.append(f"{requests:,.0f} {unit} per second arrive there, and {responses:,.0f} go back to the clients")
-    return "; ".join(parts) or "no connection has moved"
+    return "; ".join(parts) or "no older connection has moved"
 
 
 def _describe_idleness(assessment: Assessment) -> str:
     if assessment.leg.is_return and not any(item.traffic_s > assessment.leg.start_s for item in assessment.inside):
         return f"no traffic was seen at {join_names(item.host for item in assessment.inside)}"
     traffic = _describe_traffic(assessment, assessment.list_services(Verdict.UNCONFIRMED))
-    has_new = any(finding.new_connections for finding in assessment.findings.values())
+    has_new = _do_new_connections_work(assessment)
     return f"too few connections stayed active during the move: {traffic}" + "; new connections work" * has_new
+
+
+def _do_new_connections_work(assessment: Assessment) -> bool:
+    results = [(item.do_new_connections_work, item.failed_connections) for item in assessment.findings.values()]
+    return any(do_work for do_work, _ in results) and all(do_work or not failed for do_work, failed in results)
 
 
 def _name_targets(assessment: Assessment) -> str:

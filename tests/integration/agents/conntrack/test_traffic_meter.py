@@ -139,11 +139,13 @@ def test_response_without_an_entry_is_the_gateways_own(host):
 
 
 @pytest.mark.parametrize("is_released", [False, True])
-def test_syn_is_held_until_an_older_connection_has_passed(host, is_released):
+def test_syn_is_held_until_an_older_connection_makes_progress(host, is_released):
     client, server = host.connect()
     host.enter_context(socket.create_server(ADDRESS))
     host.meter.start(PLAN, ALL)
     host.meter.hold({"db"})
+    send(client, server)
+    host.wait_for(Event.RESPONSE)
     new = host.enter_context(socket.socket())
     new.settimeout(0.2)
     with pytest.raises(TimeoutError):
@@ -151,8 +153,8 @@ def test_syn_is_held_until_an_older_connection_has_passed(host, is_released):
     if is_released:
         host.meter.hold(set())
     else:
-        send(client, server)
         send(server, client)
+        send(client, server)
     new.settimeout(30)
     assert new.send(b".") == 1
 

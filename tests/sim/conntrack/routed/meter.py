@@ -17,7 +17,7 @@ _TIMEOUTS_S: Final = {
     **dict.fromkeys(("acks", "acknowledging"), meter_rules.ACK_RETENTION_S),
     **dict.fromkeys(("sent", "resent"), meter_rules.SEGMENT_RETENTION_S),
     **dict.fromkeys(("ack_pause", "data_pause"), meter_rules.NOTE_PAUSE_S),
-    **dict.fromkeys(("requested", "responded"), meter_rules.PASSAGE_RETENTION_S),
+    "working": meter_rules.WORKING_RETENTION_S,
     "held": meter_rules.HOLD_S_MAX,
 }
 
@@ -36,7 +36,7 @@ class MeterTable:
 
     def drops(self, request: Packet) -> bool:
         is_syn = request.protocol == TCP and bool(request.flags & SYN)
-        return is_syn and self._has("held") and not (self._has("requested") and self._has("responded"))
+        return is_syn and self._has("held") and not self._has("working")
 
     def record(self, packet: Packet, *, is_request: bool) -> None:
         sender, receiver = (packet.source, packet.source_port), (packet.destination, packet.destination_port)
@@ -57,13 +57,13 @@ class MeterTable:
             return [Event.CLOSE if packet.flags & ACK else Event.REJECTION]
         if packet.flags == SYN:
             return [Event.SYN]
-        if not packet.flags & SYN:
-            self._update("requested" if is_request else "responded")
         events = [Event.REQUEST if is_request else Event.RESPONSE, *[Event.CLOSE] * bool(packet.flags & FIN)]
         ack, segment = (sender, packet.acknowledged), (sender, packet.sequence)
         if not self._has("acks", ack):
             events.append(Event.CLIENT_ACK if is_request else Event.BACKEND_ACK)
             events += [Event.PROGRESS] * self._has("acknowledging", sender)
+        if Event.PROGRESS in events:
+            self._update("working")
         if self._has("acks", ack) or self._begin_pause("ack_pause", sender):
             self._update("acks", ack)
             self._update("acknowledging", sender)

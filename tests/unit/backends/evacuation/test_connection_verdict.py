@@ -94,7 +94,7 @@ def test_reconnected_clients_do_not_replace_the_silent_ones():
     finding = Timeline().add_moved(4, seconds=()).add(4, target=[([6], HANDSHAKE), (range(7, 11), WORKS)]).judge()
     assert finding.verdict is Verdict.STOPPED
     assert count(finding) == {"silent": 4}
-    assert finding.new_connections == 4
+    assert finding.do_new_connections_work
     assert not finding.has_carried_on
 
 
@@ -183,8 +183,10 @@ def test_idle_connections_are_a_fault_if_most_break(broken, working, is_fault):
     assert count(finding) == {"reset": broken}
 
 
-def test_resets_without_another_packet_are_no_fault():
-    assert Timeline().add(5, target=[([7], (Event.REJECTION,))]).judge().verdict is Verdict.IDLE
+@pytest.mark.parametrize("seconds", [[], [4], [6]], ids=["cut", "abandoned", "abandoned-long-ago"])
+def test_resets_without_a_packet_of_the_client_are_no_fault(seconds):
+    timeline = Timeline().add(5, source=[(seconds, (Event.RESPONSE,))], target=[([7], (Event.REJECTION,))])
+    assert timeline.judge().verdict is Verdict.IDLE
 
 
 @pytest.mark.parametrize(
@@ -278,3 +280,48 @@ def test_retransmission_just_after_an_acknowledgment_may_have_preceded_it():
     connection = Connection(TCP, 0.0)
     connection.add({Event.BACKEND_ACK: 1.0, Event.CLIENT_RETRANSMISSION: 1.2}, is_inside=False)
     assert connection.stalled_s == math.inf
+
+
+LARGE_RESPONSE_IS_LOST = [([6], HANDSHAKE), ([7, 8], UNDELIVERED)]
+
+
+@pytest.mark.parametrize(("working", "is_fault"), [(26, True), (28, False)])
+def test_stalls_of_some_new_connections_are_a_fault_even_during_the_hold(working, is_fault):
+    timeline = Timeline().add_moved(1).add(3, target=LARGE_RESPONSE_IS_LOST).add(working, target=[([6], HANDSHAKE)])
+    finding = timeline.judge(held_until_s=8)
+    assert (finding.verdict is Verdict.BROKEN) == is_fault
+    assert finding.do_new_connections_work != is_fault
+
+
+def test_one_stalled_new_connection_delays_the_verdict_and_prevents_the_claim():
+    timeline = Timeline().add_moved(1).add(1, target=LARGE_RESPONSE_IS_LOST).add(1, target=[([6], HANDSHAKE)])
+    assert timeline.judge(8).is_suspect
+    finding = timeline.judge()
+    assert (finding.verdict, finding.is_suspect, finding.do_new_connections_work) == (Verdict.CONFIRMED, False, False)
+
+
+def test_new_connections_at_the_source_show_nothing():
+    assert not Timeline().add(3, source=[([6], HANDSHAKE)]).judge().do_new_connections_work
+
+
+def add_visitors(timeline, seconds, count, kind, events):
+    for second in seconds:
+        side = "source" if second <= START_S else "target"
+        timeline.add(count, kind=kind, **{side: [([second], events)]})
+    return timeline
+
+
+@pytest.mark.parametrize(("kind", "events"), [(TCP, HANDSHAKE + ABORTED), (UDP, WORKS)])
+@pytest.mark.parametrize(
+    ("before", "count", "after", "has_stopped"),
+    [(BEFORE, 3, (), True), (BEFORE, 3, AFTER, False), (BEFORE, 2, (), False), ([3, 4], 9, (), False)],
+)
+def test_regular_visitors_that_cease_have_stopped(kind, events, before, count, after, has_stopped):
+    timeline = add_visitors(Timeline(), [*before, *after], count, kind, events)
+    assert (timeline.judge().verdict is Verdict.STOPPED) == has_stopped
+
+
+@pytest.mark.parametrize(("earlier", "is_fault"), [(WORKS, True), ((Event.REQUEST,), False), ((), False)])
+def test_unanswered_datagrams_are_a_fault_if_they_were_answered_before(earlier, is_fault):
+    timeline = add_visitors(add_visitors(Timeline(), BEFORE, 1, UDP, earlier), AFTER, 2, UDP, (Event.REQUEST,))
+    assert (timeline.judge().verdict is Verdict.BROKEN) == is_fault

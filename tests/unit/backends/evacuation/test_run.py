@@ -547,3 +547,13 @@ def test_agent_of_the_previous_release_reports_its_counts():
 def test_move_waits_for_probes_that_are_newer_than_it(sites):
     sites.readiness[3] = READY._replace(has_stale_probes=True)
     assert sites.move("drill", "dc1").message == "refused: lb3 in dc2 has not finished testing its paths"
+
+
+def test_new_connections_that_stay_on_the_broken_path_are_counted(sites):
+    sites.carriers[3] = UNDELIVERED
+    run = sites.begin("drill", "dc1")
+    sites.advance_until(lambda: sites.evacuated)
+    sites.connections, sites.faulty = 11, {10: (Event.SYN, *WORKS)}
+    sites.advance(1)
+    sites.faulty = {10: UNDELIVERED}
+    assert sites.finish(run).message.endswith("1 still stalled, 10 resumed")
