@@ -93,6 +93,9 @@ class DataPlaneSynchronizer:
         """Returns whether a service that has left the file still has rules or flows, or that is unknown."""
         if self.applied is None or name in self.applied:
             return True
+        served = {(item.protocol, item.address) for other in self.applied.values() for item in other.config.frontends}
+        if served.issuperset((item.protocol, item.address) for item in plan.counted_frontends):
+            return False  # it was renamed, and the other service counts its flows
         try:
             counts = await self._call(lambda: self._plane.count_connections({name: plan}))
         except DataPlaneError:

@@ -62,14 +62,14 @@ class _Judgment:
             verdict, obstacle = Verdict.BROKEN, _locate_obstacle(fates)
         elif self._new.is_fault:
             verdict, obstacle = Verdict.BROKEN, Obstacle.NEW_CONNECTIONS
-        elif self._new.have_ceased:
-            verdict, obstacle = Verdict.STOPPED, Obstacle.BEFORE_BALANCER
         else:
             families: dict[ConnectionKind, dict[Connection, Fate]] = defaultdict(dict)
             for connection, fate in self._fates.items():
                 families[connection.kind][connection] = fate
             verdict = max(map(self._judge_family, families.values()), default=Verdict.IDLE)
             obstacle = Obstacle.BEFORE_BALANCER
+            if verdict is not Verdict.STOPPED and self._new.have_ceased:
+                verdict, obstacle = Verdict.STOPPED, Obstacle.NO_ARRIVALS
         return Finding(
             verdict,
             obstacle,

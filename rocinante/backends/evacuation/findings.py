@@ -70,6 +70,7 @@ class Obstacle(Enum):
     TOWARD_CLIENTS = auto()
     REJECTION = auto()
     NEW_CONNECTIONS = auto()
+    NO_ARRIVALS = auto()
 
 
 class Rates(NamedTuple):
@@ -94,7 +95,7 @@ class Finding(NamedTuple):
     changed_s: float = NEVER
     """The last time at which another one continued, or at which all fell silent."""
     is_suspect: bool = False
-    """Whether the verdict becomes BROKEN unless the retransmissions end soon."""
+    """Whether the verdict becomes BROKEN or STOPPED unless the traffic changes soon."""
     has_carried_on: bool = False
     """Whether a regular connection has made progress since the first packet reached the target."""
     do_new_connections_work: bool = False

@@ -115,10 +115,13 @@ class Fleet:
             return next(self._list_return_path_faults(), "") if action is MoveAction.DRILL else ""
         unready = (item for item in self.inside if not item.own_state[0].is_ready)
         delaying = (item for _, item in self.reporting if item.sync_delay_ms or not item.is_replicated)
+        served = (
+            facts for facts in self.services if any(map(self.contains, facts.members))
+        )  # others have only a state
         problems = (
             *(f"{item} is {item.own_state[0]}: {item.own_state[1]}" for item in unready),
             *(f"{item} has not shared its connections" for item in delaying if item.status.state.is_ready),
-            *(problem for facts in self.services for problem in facts.link_problems.values()),
+            *(problem for facts in served for problem in facts.link_problems.values()),
             *self._list_return_path_faults(),
         )
         return next(iter(problems), "")

@@ -25,12 +25,16 @@ _OBSTACLES: Final = {
         "Packets passed {hosts}, but one end did not receive them. Likely causes: a firewall, a filter of source "
         "addresses, a smaller MTU, or a missing route from there to the clients or the backends"
     ),
+    Obstacle.NO_ARRIVALS: (
+        "The clients have paused, or their packets did not reach {hosts}. Likely causes of the latter: a firewall "
+        "that lacks the service's port, a route filter, or a missing route"
+    ),
     Obstacle.REJECTION: (
         "Their packets through {hosts} got a reset as the response. Likely causes: a firewall that rejects "
         "connections whose beginning it has not seen, or a NAT between there and the backends"
     ),
     Obstacle.NEW_CONNECTIONS: (
-        "Likely causes: a firewall that drops them at {hosts} or on the way to its backends, a smaller MTU, or a "
+        "Likely causes: a firewall that refuses them at {hosts} or on the way to its backends, a smaller MTU, or a "
         "missing route to its return address"
     ),
 }
@@ -74,13 +78,15 @@ def describe_failure(assessment: Assessment, conclusion: Conclusion, successor_f
     services = assessment.list_services(*verdicts)
     obstacle = assessment.findings[services[0]].obstacle
     explanation = _OBSTACLES[obstacle].format(hosts=_name_targets(assessment))
+    if obstacle is Obstacle.NO_ARRIVALS:
+        return f"in {services[0]}, new connections have stopped arriving. {explanation}"
     if obstacle is not Obstacle.NEW_CONNECTIONS:
         return f"in {join_names(services)}, {_describe_traffic(assessment, services)}. {explanation}"
     # If only one direction has moved, the first response of a new connection can arrive before its entry.
     if not assessment.leg.is_return and _list_remaining(assessment):
         explanation = f"Half of their path has moved: {_explain_remainder(assessment, successor_fault)}"
     failed = sum(assessment.findings[name].failed_connections for name in services)
-    return f"in {join_names(services)}, {failed:,} new connections failed. {explanation}"
+    return f"in {join_names(services)}, {failed:,} or more new connections failed. {explanation}"
 
 
 def describe_damage(damages: Mapping[str, Damage], *, has_counted_traffic_back: bool) -> str:

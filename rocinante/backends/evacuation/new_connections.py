@@ -6,7 +6,7 @@ from typing import Final
 
 from rocinante.backends.evacuation.connections import MARGIN_S, NEVER, Connection
 from rocinante.backends.evacuation.findings import BASELINE_S, FAILURES_MIN, SILENCE_S, STALL_S, Leg
-from rocinante.backends.evacuation.window import Event
+from rocinante.backends.evacuation.window import WINDOW_S, Event
 
 _STALLED_SHARE_MAX: Final = 0.1
 """A path that drops large packets stalls only the connections with a large message."""
@@ -37,12 +37,13 @@ class NewConnections:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether they may become a fault. A single stall counts only while it is young, because its client may have
-        vanished."""
+        """Whether they may become a fault, or may have ceased. A single stall counts only while it is young, because
+        its client may have vanished."""
         stalled = self._list_stalled(0.0)
         is_growing = len(stalled) > len(self._list_stalled(STALL_S))
         has_stalls = is_growing and len(stalled) > _STALLED_SHARE_MAX * len(self._established)
-        return has_stalls or self._are_unanswered(MARGIN_S)
+        is_pausing = self._have_ceased_for(WINDOW_S) and not self.have_ceased
+        return has_stalls or is_pausing or self._are_unanswered(MARGIN_S)
 
     @property
     def failures(self) -> int:
@@ -55,10 +56,13 @@ class NewConnections:
 
     @property
     def have_ceased(self) -> bool:
-        """Whether the clients of an address family have come regularly, and none has sent a packet for `SILENCE_S`."""
-        since_s = self._now_s - SILENCE_S
+        return self._have_ceased_for(SILENCE_S)
+
+    def _have_ceased_for(self, pause_s: float) -> bool:
+        """Returns whether the clients of an address family have come regularly, and none has come for this long."""
+        since_s = self._now_s - pause_s
         arrivals = [item for item in self._earlier if item.first_s > self._leg.start_s - BASELINE_S]
-        active = {item.kind for item in self._connections if _get_request_s(item) >= since_s}
+        active = {item.kind for item in self._connections if _get_arrival_s(item) >= since_s}
         for kind in {item.kind for item in arrivals} - active if since_s > self._leg.start_s else ():
             times_s = [item.first_s for item in arrivals if item.kind == kind and _is_answered(item)]
             if len(times_s) >= _ARRIVALS_MIN and len(set(map(math.floor, times_s))) >= _ARRIVAL_SECONDS_MIN:
@@ -95,5 +99,6 @@ def _has_failed(connection: Connection) -> bool:
     return not _is_answered(connection) and (last_s[Event.RESPONSE] == NEVER or is_repeated)
 
 
-def _get_request_s(connection: Connection) -> float:
-    return max(connection.last_s[Event.REQUEST], connection.last_s[Event.SYN])
+def _get_arrival_s(connection: Connection) -> float:
+    """A new UDP flow looks like the next datagram of a slow one, so any datagram counts."""
+    return connection.last_s[Event.REQUEST if connection.is_udp else Event.SYN]

@@ -15,6 +15,8 @@ from typing import Final, NamedTuple
 from rocinante.backends.readiness import NOT_REPORTED, Readiness
 from rocinante.backends.records import (
     ABSENCE_MS_MAX,
+    CONNTRACK_AGENT,
+    IPVS_AGENT,
     PYTHON_BALANCER,
     RESTART_MS,
     BalancerIdentity,
@@ -221,7 +223,9 @@ class StatusPublisher:
         return _Write(self._records[kind], lifetime_s, is_alone=bool(self.denial))
 
     def _withdraw(self, report: BalancerReport) -> _Writes:
-        if self._is_persistent:
+        # A gateway or director stops serving only if the service has left its file, so no restart needs a bridge.
+        is_removed = self._header.kind in (CONNTRACK_AGENT, IPVS_AGENT) and not self._is_serving
+        if self._is_persistent and not is_removed:
             self._written_votes = None  # they get the shorter lifetime too
             self._due_s = math.inf
             stopped_ms = int(1000 * time.time()) if self._is_serving else 0

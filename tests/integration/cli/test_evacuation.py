@@ -3,6 +3,7 @@
 import asyncio
 import json
 import socket
+import threading
 import time
 from contextlib import ExitStack
 from types import SimpleNamespace
@@ -14,6 +15,7 @@ from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
 from rocinante.backends.records import CONNTRACK_AGENT
 from rocinante.client import Client, MoveOutcome, RestClient
 from rocinante.errors import EXIT_CONDITION, EXIT_FAILED, InvalidArgument
+from rocinante.flows import Backend
 from rocinante.flows.session import SESSION_ZONE, StatusKind
 from rocinante.formats.agents import AgentView
 from tests.support.cluster import Cluster
@@ -36,6 +38,9 @@ class Pair(ExitStack):
         backend = self.enter_context(socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN))
         service = {"protocol": "tcp", "listen": "192.0.2.1:80", "backends": [f"127.0.0.1:{backend.getsockname()[1]}"]}
         (directory / "services.yaml").write_text(json.dumps({"services": {"web": service}}))
+        self.backend = Backend(socket.inet_aton("127.0.0.1"), backend.getsockname()[1])
+        self.planes = []
+        self._hostnames = {}
         self.runners = {}
         self.connections = 200
         self.second_works = True
@@ -54,14 +59,20 @@ class Pair(ExitStack):
             nonlocal packets
             packets = Meter()
 
-        self._monkeypatch.setattr(socket, "gethostname", lambda: name)
+        def get_hostname():
+            """A runner's thread keeps the name with which it has started."""
+            thread = threading.current_thread()
+            return name if thread is threading.main_thread() else self._hostnames.setdefault(thread, name)
+
+        self._monkeypatch.setattr(socket, "gethostname", get_hostname)
         (self.directory / name).mkdir(exist_ok=True)
         meter = SimpleNamespace(start=start, stop=lambda: None, hold=lambda _: None, read=read)
         options = BalancerOptions(
             self.directory / "services.yaml", CONNTRACK_AGENT, name, self.directory / name, 0.1, meter=meter
         )
+        self.planes.append(FakePlane())
         runner = self.runners[name] = BalancerRunner(
-            FakePlane(), FakeHost(), options, lambda: Client(endpoints or self.cluster.endpoints()), print
+            self.planes[-1], FakeHost(), options, lambda: Client(endpoints or self.cluster.endpoints()), print
         )
         runner.start()
         wait_until(lambda: runner.is_started, f"{name} has started")
@@ -129,14 +140,15 @@ def test_commands_undo_verify_and_keep_an_evacuation(pair, cli):
 
 def test_evacuation_outlasts_the_renaming_of_its_service_and_covers_a_new_host(pair, cli):
     assert cli("failover", "evacuate", "lb1").status == 0
-    pair.stop("lb1")
+    for plane in pair.planes:
+        plane.flows[pair.backend] = 1
     pair.rename_service()
-    pair.start("lb1")
+    wait_until(lambda: "lb1 was evacuated" in cli("failover", "status", "--service=shop").text, "it has the state")
     assert pair.is_evacuated
     wait_until(
-        lambda: "lb1 was evacuated" in cli("failover", "status", "--service=shop").text, "the new service has the state"
+        lambda: [item.name for item in pair.client.backends.check_failover().services] == ["shop"],
+        "the old name has no balancer",
     )
-    assert pair.is_evacuated
 
     pair.stop("lb1")
     (pair.directory / "lb1/evacuated.json").unlink()

@@ -325,3 +325,17 @@ def test_regular_visitors_that_cease_have_stopped(kind, events, before, count, a
 def test_unanswered_datagrams_are_a_fault_if_they_were_answered_before(earlier, is_fault):
     timeline = add_visitors(add_visitors(Timeline(), BEFORE, 1, UDP, earlier), AFTER, 2, UDP, (Event.REQUEST,))
     assert (timeline.judge().verdict is Verdict.BROKEN) == is_fault
+
+
+def test_older_connections_do_not_hide_that_new_ones_have_ceased():
+    timeline = add_visitors(Timeline().add_moved(9), BEFORE, 3, TCP, HANDSHAKE + ABORTED)
+    assert timeline.judge(8).is_suspect
+    assert (timeline.judge().verdict, timeline.judge().obstacle) == (Verdict.STOPPED, Obstacle.NO_ARRIVALS)
+    assert not timeline.judge().is_suspect
+
+
+def test_slow_udp_flows_are_no_visitors():
+    timeline = Timeline()
+    for second in 2, 3, 4:
+        timeline.add(4, source=[([second], WORKS)], target=[([second + 6], WORKS)], kind=UDP)
+    assert timeline.judge().verdict is Verdict.CONFIRMED

@@ -2,6 +2,7 @@
 
 import pytest
 
+from rocinante.backends.evacuation.fleet import Fleet
 from rocinante.backends.evacuation.measurements import Participant, ServiceMeasurement
 from rocinante.backends.evacuation.records import LEASE_S, MoveRecord, RecordRole, encode_move_record
 from rocinante.backends.evacuation.window import Event, TrafficWindow
@@ -557,3 +558,10 @@ def test_new_connections_that_stay_on_the_broken_path_are_counted(sites):
     sites.advance(1)
     sites.faulty = {10: UNDELIVERED}
     assert sites.finish(run).message.endswith("1 still stalled, 10 resumed")
+
+
+def test_service_that_the_place_no_longer_has_does_not_refuse_its_return(sites):
+    sites.move("evacuate", "dc1")
+    (facts,) = sites.directory.read_movable_services()
+    former = facts._replace(name="old", members=[], link_problems={"dc2": "it has no agent"})
+    assert Fleet([facts, former], "dc1", sites.now_ms()).explain_risk(MoveAction.RETURN) == ""
