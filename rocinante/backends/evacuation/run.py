@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from rocinante.backends.evacuation.aftermath import Aftermath
-from rocinante.backends.evacuation.findings import Leg, Verdict
+from rocinante.backends.evacuation.findings import BASELINE_S, Leg, Verdict
 from rocinante.backends.evacuation.fleet import Fleet
 from rocinante.backends.evacuation.measurements import Measurements
 from rocinante.backends.evacuation.messages import describe_damage, describe_failure, describe_success, join_names
@@ -124,7 +124,7 @@ class MoveRun:
         return (yield from self._confirm(result, state))
 
     def _drill(self) -> _Steps[_Result]:
-        """A drill stores an evacuation only if its way back breaks connections. It thus ends where it began even if
+        """A drill stores an evacuation only if its way back interrupts connections. It thus ends where it began even if
         its node dies."""
         there = yield from self._withdraw()
         if not there.has_succeeded:
@@ -204,18 +204,33 @@ class MoveRun:
         return result if result.has_succeeded else (yield from self._undo(result, assessment, state))
 
     def _move_back(self) -> _Steps[_Result]:
-        """A place need not get traffic, so its return stands unless the traffic suffers. The old path of a drill has
-        just worked, so there silence is not enough to keep the traffic away from it."""
+        """A place need not get traffic, so its return stands unless the traffic suffers."""
         place, is_drill = self.move.place, self.move.action is MoveAction.DRILL
-        accepted = (Conclusion.SILENT, Conclusion.IDLE, Conclusion.OFFLOADED, *[Conclusion.STOPPED] * is_drill)
+        accepted = Conclusion.SILENT, Conclusion.IDLE, Conclusion.OFFLOADED
         result, assessment = yield from self._run_leg(MovePhase.RETURNING, accepted)
-        if result.has_succeeded or (is_drill and not result.has_interrupted):
+        if is_drill and assessment.conclude() is Conclusion.STOPPED:
+            # The clients may have paused by themselves, but hardly twice at just that moment.
+            yield from self._step_back(assessment)
+            result, assessment = yield from self._run_leg(MovePhase.RETURNING, accepted)
+        has_harmed = assessment.conclude() in (Conclusion.BROKEN, Conclusion.STOPPED)
+        if result.has_succeeded or (is_drill and not has_harmed):
             if not is_drill:
                 self._store_state(MoveAction.RETURN)
             return (yield from self._confirm(result, f"{place} is in service"))
         if is_drill:
-            self._store_state(MoveAction.EVACUATE, "the return of a drill has broken connections")
+            self._store_state(MoveAction.EVACUATE, "the return of a drill has interrupted its connections")
         return (yield from self._undo(result, assessment, f"{place} stays evacuated"))
+
+    def _step_back(self, failure: Assessment) -> _Steps[None]:
+        """Withdraws the place again, until the connections have resumed and have given a new baseline."""
+        self._begin(MovePhase.WITHDRAWING, "the connections have fallen silent: trying the return again")
+        self._release(self._held)
+        aftermath = Aftermath(self._measured, failure, self._now_s)
+        while self._elapsed_s < _RECOVERY_S / 2 and not aftermath.is_over:
+            yield from self._await_reports()
+        due_s = self._now_s + BASELINE_S
+        while self._now_s < due_s:
+            yield
 
     def _run_leg(self, phase: MovePhase, accepted: Sequence[Conclusion]) -> _Steps[tuple[_Result, Assessment]]:
         """Moves the traffic, and watches it. The leg succeeds if it is confirmed, or has an `accepted` conclusion."""

@@ -181,10 +181,7 @@ class Moves:
     def _check_result(self, move: Move) -> None:
         world, result = self._world, move.result
         has_failed = result.outcome in (MoveOutcome.UNDONE, MoveOutcome.REFUSED)
-        is_drill = result.action is MoveAction.DRILL
-        if move.stored and (
-            not result.has_interrupted and result.phase is MovePhase.FINISHED if is_drill else has_failed
-        ):
+        if move.stored and (result.has_succeeded if result.action is MoveAction.DRILL else has_failed):
             raise SimulationFailure(f"evacuation: {move} is {result.outcome}, but has changed the stored state")
         others = (item for item in self._moves if item is not move and item.ended_at > move.started_at - LEASE_S)
         if world.changed_at > move.started_at or any(item.result.outcome is not MoveOutcome.REFUSED for item in others):

@@ -3,7 +3,7 @@
 import re
 from typing import TYPE_CHECKING
 
-from rocinante.formats.evacuation import MoveOutcome
+from rocinante.formats.evacuation import MoveAction, MoveOutcome
 from tests.sim.conntrack.kernel.packet import TCP
 from tests.sim.scheduler import SimulationFailure
 
@@ -28,7 +28,9 @@ def _find_problem(world: World, move: Move) -> str:
     is_healthy = not world.faults and not 0 < world.changed_at > move.started_at - HANG_S
     if is_healthy and (result.has_interrupted or result.outcome is MoveOutcome.UNDONE):
         return "has found a fault in a healthy network"
-    for line, leg_at in zip(result.message.splitlines(), move.legs_at, strict=False):
+    if is_healthy and result.action is MoveAction.DRILL and move.stored:
+        return "has not ended where it began"
+    for line, leg_at in zip(result.message.splitlines(), (start_at, move.legs_at[-1]), strict=False):
         claim = re.search(r"(\d+) of \d+ connections continue", line)
         if claim and int(claim[1]) > (
             answered := sum(flow.started_at < leg_at < flow.answered_at for flow in connections)

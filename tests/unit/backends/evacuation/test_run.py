@@ -392,9 +392,23 @@ def test_drill_ends_where_it_began_unless_connections_break(sites, fault):
         sites.runs.remove(run)
     else:
         sites.cut_off.add(3)
-    sites.advance(40)
+    sites.advance(60)
     assert sites.evacuated == []
     assert "stays evacuated" not in run.move.message
+
+
+@pytest.mark.parametrize("is_lasting", [False, True])
+def test_drill_stays_away_only_if_its_return_silences_the_connections_twice(sites, is_lasting):
+    run = sites.begin("drill", "dc1")
+    sites.advance_until(lambda: run.move.phase is MovePhase.RETURNING)
+    sites.carriers |= {1: DROPPED, 2: DROPPED}
+    sites.advance_until(lambda: run.move.phase is MovePhase.WITHDRAWING)
+    if not is_lasting:
+        sites.carriers |= {1: WORKS, 2: WORKS}
+    assert sites.finish(run).has_succeeded != is_lasting
+    sites.advance(10)
+    assert sites.evacuated == [1, 2] * is_lasting
+    assert run.move.message.endswith("dc1 stays evacuated. Interrupted connections: 10 resumed") == is_lasting
 
 
 def test_forced_return_takes_effect_without_a_measurement(sites):
