@@ -177,8 +177,12 @@ def remove_leftover_namespaces() -> None:
             and pid.isdigit()
             and not Path("/proc", pid).exists()
         ):
-            NamespaceHost("", path.name).kill()
-            run_command("ip", "netns", "delete", path.name)
+            try:
+                NamespaceHost("", path.name).kill()
+                run_command("ip", "netns", "delete", path.name)
+            except NetnsError:
+                if path.exists():  # otherwise a run that began at the same time has removed it
+                    raise
 
 
 def _list_namespace_pids(namespace: str) -> list[int]:
