@@ -130,7 +130,8 @@ def test_flows_that_begin_without_an_agent_survive_its_absence_and_its_return(di
         assert "10.255.1.1" in {flow.seen_as for flow in flows}
         with closing(Caller(flows)):
             lab.wait_for("the absence is noticed", lambda: has_demoted_backup_routes(first))
-            assert_all_work(flows)
+        assert_all_work(flows)  # the caller would take its responses
+        with closing(Caller(flows)):
             (service,) = lab.nodes[1].get("failover/status?service=stream")["services"]
             assert "newer connections would not survive" in service["balancers"][0]["reason"]
             first.start_agent()
