@@ -5,6 +5,7 @@ import random
 import socket
 import struct
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import ExitStack, suppress
@@ -32,6 +33,7 @@ class Application(ExitStack):
         self._tasks: set[asyncio.Task[None]] = set()
         self.level = 1.0
         self.counts = Counter[str]()
+        self.errors: list[str] = []
         self._loop = asyncio.new_event_loop()
         thread = threading.Thread(target=self._run, args=(host,), name="test-application", daemon=True)
         thread.start()
@@ -99,5 +101,6 @@ class Application(ExitStack):
                     self.counts["worked"] += not has_worked
                     has_worked = True
                     await asyncio.sleep(next(pauses_s))
-            except OSError:
+            except OSError as error:
+                self.errors.append(f"{time.strftime('%X')} {sock.getsockname()}: {error!r}")
                 self.counts["lost" if has_worked else "failed"] += 1

@@ -107,7 +107,7 @@ def test_healthy_drills_under_bursty_traffic_report_no_fault(lab, application):
         assert read_result(lab)["outcome"] != "unsafe"
     print(outcomes, application.counts)
     assert outcomes.count("moved") > DRILLS / 2
-    assert application.counts.keys() == {"worked"}
+    assert application.errors == []
 
 
 def test_firewall_that_resets_the_clients_is_not_verified_although_they_reconnect(lab, application):
@@ -160,7 +160,7 @@ def test_connections_that_begin_during_a_move_survive_its_undoing(lab, applicati
         assert "10.255.2.1" not in lab.gateways[2].host.run(
             "conntrack", "-L", "-p", "tcp", "--state=ESTABLISHED", "-d", SERVICE
         )
-    assert application.counts.keys() == {"worked"}
+    assert application.errors == []
 
 
 def test_slow_one_way_streams_verify_a_move(lab):
