@@ -38,8 +38,9 @@ OTHER_CLIENTS: Final = [f"192.0.2.{number}" for number in range(100, 116)]
 AGENT_USER: Final = "nobody"
 PERSISTENCE_S: Final = 600
 _ROOT: Final = Path(__file__).resolve().parents[3]
-_PROGRAM_DIRECTORIES: Final = (_ROOT, Path(sys.prefix).resolve(), Path(sys.base_prefix).resolve())
-"""What the agent's user must be able to read. Any of them can be in a home directory."""
+_PREFIXES: Final = (Path(sys.prefix), Path(sys.base_prefix))
+_PROGRAM_DIRECTORIES: Final = sorted({_ROOT, *_PREFIXES, *(prefix.resolve() for prefix in _PREFIXES)})
+"""What the agent's user must be able to read. Any of them, or a symbolic link to it, can be in a home directory."""
 _COMMAND_TIMEOUT_S: Final = 300.0
 _REQUEST_INTERVAL_S: Final = 0.25
 _PAUSE_S_MAX: Final = 60.0
