@@ -136,8 +136,16 @@ class Fleet:
                 yield from owner.list_path_faults(filter(self.contains, facts.members))
 
     @property
+    def are_others_evacuated(self) -> bool:
+        """Whether all balancers outside the place are evacuated, so that none would attract its traffic."""
+        others = [item for _, item in self.reporting if not self.contains(item)]
+        return bool(others) and all(item.evacuations for item in others)
+
+    @property
     def successor_fault(self) -> str:
         """Why a balancer outside the place may not attract its traffic, or ""."""
+        if self.are_others_evacuated:
+            return "all other balancers are evacuated"
         faults = BalancerState.DEGRADED, BalancerState.WITHDRAWN, BalancerState.FAILED
         others = (item for _, item in self.reporting if not self.contains(item))
         return next((item.describe_state() for item in others if item.status.state in faults), "")

@@ -164,7 +164,8 @@ class MoveRun:
             is_over = self._elapsed_s >= _PREPARATION_S
             if measured.window_count < _BASELINE_WINDOWS and not is_over:
                 continue
-            problem = "" if self._request.force else self._fleet.explain_risk(self.move.action)
+            is_futile = self.move.action is MoveAction.DRILL and self._fleet.are_others_evacuated
+            problem = "" if self._request.force and not is_futile else self._fleet.explain_risk(self.move.action)
             if not problem and (silent := measured.list_unreported(self._now_s - LEASE_S)):
                 problem = (
                     f"{join_names(silent)} did not take part. Another move may be running, or the agent is stopped or "

@@ -47,6 +47,16 @@ def test_evacuation_survives_reboot_without_cluster_and_returns(layout, place):
         assert not list_broken(world, flows)
 
 
+def test_forced_move_towards_evacuated_gateways_does_not_blame_the_network():
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        flows, home = open_flows(world, 2, STEADY_S), world.datacenters[0]
+        assert evacuate(world, "dc2").has_succeeded
+        assert world.moves.complete(home, MoveAction.DRILL, "dc1", force=True).result.outcome is MoveOutcome.REFUSED
+        result = world.moves.complete(home, MoveAction.EVACUATE, "dc1", force=True).result
+        assert "all other balancers are evacuated" in result.message
+        assert not list_broken(world, flows)
+
+
 def test_evacuated_gateway_is_preferred_to_one_without_flows():
     with start(TCP, layouts=TWO_GATEWAYS) as world:
         flows, other = open_flows(world, 2, STEADY_S), world.datacenters[1]
