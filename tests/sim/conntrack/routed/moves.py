@@ -143,7 +143,7 @@ class Moves:
         if records and cluster.up:
             cluster.put_records(records)
             for record in (decode_move_record(item.application_data) for item in records):
-                if record and record.role is RecordRole.STATE and record.is_evacuation not in move.stored:
+                if record and record.role is RecordRole.STATE:
                     self._note_state(move, record)
         if move.run.has_ended:
             self._end(move, f"{move.result.action}: {move.result.outcome}", move.result.outcome)

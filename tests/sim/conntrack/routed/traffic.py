@@ -220,6 +220,7 @@ class Flow:
         if client.reset and self.state in (FlowState.CONNECTING, FlowState.OPEN, FlowState.CLOSING):
             self._set_state(FlowState.RESET)
         elif client.received_fin and self.state is FlowState.CLOSING:
+            self.answered_at = self._scheduler.now  # with the backend's FIN
             self._set_state(FlowState.CLOSED)
             self._scheduler.schedule(_TIME_WAIT_S, None, "forget", self._forget)
 
