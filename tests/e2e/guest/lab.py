@@ -496,7 +496,7 @@ class Lab:
 def main(port: int) -> None:
     for program_directory in _PROGRAM_DIRECTORIES:  # changes only the guest's overlay
         for directory in (program_directory, *program_directory.parents):
-            directory.chmod(directory.stat().st_mode | 0o005)
+            directory.chmod(directory.stat().st_mode | 0o055)
     netns.COMMAND_TIMEOUT_S = _COMMAND_TIMEOUT_S
     subprocess.run(["sysctl", "-qw", "net.core.rmem_max=16777216"], check=True)
     with NamespaceNetwork() as network:
