@@ -125,6 +125,9 @@ def _describe_traffic(assessment: Assessment, services: Sequence[str]) -> str:
 def _describe_idleness(assessment: Assessment) -> str:
     if assessment.leg.is_return and not any(item.traffic_s > assessment.leg.start_s for item in assessment.inside):
         return f"no traffic was seen at {join_names(item.host for item in assessment.inside)}"
+    baseline_s = assessment.leg.start_s - BASELINE_S
+    if assessment.leg.is_return and not any(item.traffic_s > baseline_s for item in assessment.sources):
+        return "no other balancer had traffic to give back"
     traffic = _describe_traffic(assessment, assessment.list_services(Verdict.UNCONFIRMED))
     has_new = _do_new_connections_work(assessment)
     return f"too few connections stayed active during the move: {traffic}" + "; new connections work" * has_new

@@ -48,6 +48,7 @@ class Assessment:
         self.offloaded = [name for name, service in measured.services.items() if service.is_offloaded]
         self.inside: list[Participant] = [item for item in measured.list_participants() if item.is_inside]
         self.targets = [item for item in measured.list_participants() if item.is_inside == leg.is_return]
+        self.sources = [item for item in measured.list_participants() if item.is_inside != leg.is_return]
         self._worst = max(finding.verdict for finding in self.findings.values())
 
     @property

@@ -95,7 +95,7 @@ def check_last_director(pair: Pair) -> None:
     assert "no other director" in pair.move("evacuate", FIRST, MoveOutcome.REFUSED)
     assert "packets still reach lvs1" in pair.move("evacuate", FIRST, MoveOutcome.NOT_VERIFIED, force=True)
     assert pair.lab.status(FIRST)["balancer"]["evacuated"]
-    assert "packets per second arrive there" in pair.move("return", FIRST, MoveOutcome.MOVED)
+    assert "no other balancer had traffic" in pair.move("return", FIRST, MoveOutcome.NOT_VERIFIED)
 
 
 def check_bad_evacuation(pair: Pair) -> None:

@@ -92,6 +92,14 @@ def test_remaining_traffic_undoes_an_evacuation_unless_it_is_forced(sites, remai
     assert sites.evacuated == [1, 2]
 
 
+def test_return_of_traffic_that_never_left_claims_no_move(sites):
+    sites.stuck = {1, 2}
+    assert sites.move("evacuate", "dc1", force=True).has_succeeded
+    move = sites.move("return", "dc1")
+    assert (move.outcome, move.has_succeeded) == (MoveOutcome.NOT_VERIFIED, True)
+    assert "no other balancer had traffic to give back" in move.message
+
+
 def test_remaining_traffic_is_explained_by_the_fault_that_a_successor_has_found(sites):
     sites.stuck = {1, 2}
     run = sites.begin("evacuate", "dc1")
