@@ -11,7 +11,8 @@ from h2.connection import H2Connection
 from rocinante.identity import split_endpoint
 from rocinante.net.constants import CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES
 from rocinante.net.http2_frames import HEADER_BYTES, NODE_SETTING_ID, PREFACE
-from rocinante.net.metadata import ENCODINGS, encode_timeout
+from rocinante.net.messages import ENCODINGS
+from rocinante.net.metadata import encode_timeout
 from rocinante.version import __version__
 from tests.benchmarks.fleet.tls import TlsSession
 
