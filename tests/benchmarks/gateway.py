@@ -9,6 +9,7 @@ Its workload is one of:
 
     short      TCP connections that the server closes at once
     mix        74 % TCP connections of 50 ms to 3 s, 1 % of 20 s, and 25 % single UDP exchanges
+    idle       no traffic: the CPU time of each process and thread, and their wakeups
     disable    the time until the pair has no flow to a backend that had all of them. The agent gets a REST request
                through the cluster. Its peer runs `conntrack -D`, and changes no rule
 
@@ -32,6 +33,7 @@ from tests.benchmarks.command_line import comma_separated, create_parser, format
 from tests.benchmarks.earlier_commit import build_commit
 from tests.benchmarks.gateway_deployment import Deployment
 from tests.benchmarks.gateway_disable import DisableResult, measure_disable
+from tests.benchmarks.gateway_idle import IdleResult, measure_idle
 from tests.benchmarks.gateway_pair import deploy_agents, deploy_conntrackd
 from tests.benchmarks.gateway_sites import deploy_sites
 from tests.benchmarks.gateway_steady import Settings, SteadyResult, SteadyRun
@@ -40,11 +42,14 @@ from tests.support.tools import ROOT
 _AGENT_OPTIONS: Final = {"agent": (), "agent-delayed": ("--sync-delay", "1s"), "earlier": ()}
 _CHOICES: Final = {
     "topology": ("pair", "routed"),
-    "workload": ("short", "mix", "disable"),
+    "workload": ("short", "mix", "idle", "disable"),
     "system": (*_AGENT_OPTIONS, "conntrackd"),
 }
 _DEFAULT_SYSTEMS: Final = ("agent", "agent-delayed", "conntrackd")
 _DISABLE_ROUNDS: Final = 3
+_FORMATS: Final = {"idle": (".1f", "ms/s"), "disable": (".2f", "s")}
+
+type Result = SteadyResult | IdleResult | DisableResult
 
 
 class Case(NamedTuple):
@@ -57,7 +62,7 @@ class Case(NamedTuple):
 
     @property
     def is_supported(self) -> bool:
-        if self.workload == "disable":
+        if self.workload in ("idle", "disable"):
             return self.topology == "pair" and self.system != "agent-delayed"
         return self.topology == "pair" or self.system in _AGENT_OPTIONS
 
@@ -104,7 +109,7 @@ def list_runs(options: argparse.Namespace) -> list[Case]:
     return runs
 
 
-def measure(case: Case, options: argparse.Namespace) -> SteadyResult | DisableResult:
+def measure(case: Case, options: argparse.Namespace) -> Result:
     tree = build_commit(options.against) if case.system == "earlier" else ROOT
     settings = Settings(options.rate, options.time_wait, options.seconds, options.windows, options.tolerance / 100)
     if case.topology == "routed":
@@ -117,6 +122,8 @@ def measure(case: Case, options: argparse.Namespace) -> SteadyResult | DisableRe
         print_start(case, pair.deployment)
         if case.workload == "disable":
             return measure_disable(pair, options.flows)
+        if case.workload == "idle":
+            return measure_idle(pair.deployment, options.seconds, options.windows)
         return SteadyRun(pair.deployment, case.workload, settings).measure()
 
 
@@ -125,14 +132,23 @@ def print_start(case: Case, deployment: Deployment) -> None:
     print(f"{case}: started with the PIDs {pids}; logs are in {deployment.directory}", file=sys.stderr, flush=True)
 
 
-def print_summary(results: Mapping[Case, Sequence[SteadyResult | DisableResult]]) -> None:
-    values = {
-        case: [value for run in runs for value in (run.cpu_us if isinstance(run, SteadyResult) else [run.disable_s])]
-        for case, runs in results.items()
-    }
+def list_values(result: Result) -> list[float]:
+    """Returns the figures by which the systems are compared."""
+    match result:
+        case SteadyResult():
+            return result.cpu_us
+        case IdleResult():
+            return result.cpu_ms_per_s
+        case DisableResult():
+            return [result.disable_s]
+
+
+def print_summary(results: Mapping[Case, Sequence[Result]]) -> None:
+    values = {case: [value for run in runs for value in list_values(run)] for case, runs in results.items()}
     print("medians and ranges:")
     for case, own in values.items():
-        text = f"{format_range(own, '.2f')} s" if case.workload == "disable" else f"{format_range(own, '.0f')} µs"
+        spec, unit = _FORMATS.get(case.workload, (".0f", "µs"))
+        text = f"{format_range(own, spec)} {unit}"
         for baseline in ("conntrackd", "earlier"):
             theirs = values.get(case._replace(system=baseline))
             if theirs and median(theirs) and case.system in _AGENT_OPTIONS and case.system != baseline:
@@ -143,8 +159,8 @@ def print_summary(results: Mapping[Case, Sequence[SteadyResult | DisableResult]]
 def main() -> None:
     options = parse_options()
     if not (runs := list_runs(options)):
-        raise SystemExit("nothing to measure: conntrackd and `disable` need the pair, and `disable` immediate copies")
-    results: dict[Case, list[SteadyResult | DisableResult]] = {}
+        raise SystemExit("nothing to measure: conntrackd needs the pair; `idle` and `disable` also immediate copies")
+    results: dict[Case, list[Result]] = {}
     for case in runs:
         results.setdefault(case, []).append(measure(case, options))
         if not is_json_only(options):
