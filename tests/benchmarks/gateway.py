@@ -18,34 +18,48 @@ The systems are:
 
     agent           the defaults
     agent-delayed   with `--sync-delay 1s`
+    agent-static    without `--services`, and with conntrackd's static rules, so that both have the same job
     earlier         the agent and the node of the commit that --against names
-    conntrackd      tuned as in `rocinante bench conntrack`"""
+    conntrackd      tuned as in `rocinante bench conntrack`
+
+With --packets, a generator in the pair's active gateway plays both ends of the flows, which allows higher rates. The
+benchmark raises the host's nf_conntrack_max and nf_conntrack_buckets while such a run needs it.
+
+--fair implies --packets, and gives the node a secret and LevelDB. Each system is also charged for its conntrack events:
+the time that the forwarding path needs to build them."""
 
 import argparse
 import itertools
+import math
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import asdict
 from statistics import median
 from typing import Final, NamedTuple
 
+from rocinante.tools.bench.gateway_pairs import AgentPair, ConntrackdPair
 from tests.benchmarks.command_line import comma_separated, create_parser, format_range, is_json_only, write_json
 from tests.benchmarks.earlier_commit import build_commit
 from tests.benchmarks.gateway_deployment import Deployment
 from tests.benchmarks.gateway_disable import DisableResult, measure_disable
 from tests.benchmarks.gateway_idle import IdleResult, measure_idle
-from tests.benchmarks.gateway_pair import deploy_agents, deploy_conntrackd
+from tests.benchmarks.gateway_pair import deploy_agents, deploy_static_rules
 from tests.benchmarks.gateway_sites import deploy_sites
-from tests.benchmarks.gateway_steady import Settings, SteadyResult, SteadyRun
+from tests.benchmarks.gateway_steady import Settings, SteadyResult, SteadyRun, format_capacity
+from tests.benchmarks.gateway_table_size import enlarge_table
 from tests.support.tools import ROOT
 
 _AGENT_OPTIONS: Final = {"agent": (), "agent-delayed": ("--sync-delay", "1s"), "earlier": ()}
+_STATIC_PAIRS: Final = {"agent-static": AgentPair, "conntrackd": ConntrackdPair}
 _CHOICES: Final = {
     "topology": ("pair", "routed"),
     "workload": ("short", "mix", "idle", "disable"),
-    "system": (*_AGENT_OPTIONS, "conntrackd"),
+    "system": (*_AGENT_OPTIONS, *_STATIC_PAIRS),
 }
-_DEFAULT_SYSTEMS: Final = ("agent", "agent-delayed", "conntrackd")
+_DEFAULTS: Final = _CHOICES | {"system": ("agent", "agent-delayed", "conntrackd")}
+_PACKET_DEFAULTS: Final = _DEFAULTS | {"topology": ("pair",), "workload": ("short", "mix")}
+_FAIR_DEFAULTS: Final = _PACKET_DEFAULTS | {"system": ("agent", "agent-static", "conntrackd")}
 _DISABLE_ROUNDS: Final = 3
 _FORMATS: Final = {"idle": (".1f", "ms/s"), "disable": (".2f", "s")}
 
@@ -63,21 +77,24 @@ class Case(NamedTuple):
     @property
     def is_supported(self) -> bool:
         if self.workload in ("idle", "disable"):
-            return self.topology == "pair" and self.system != "agent-delayed"
+            return self.topology == "pair" and self.system in ("agent", "earlier", "conntrackd")
         return self.topology == "pair" or self.system in _AGENT_OPTIONS
 
 
 def parse_options() -> argparse.Namespace:
     parser = create_parser(__doc__, rounds=None)
-    for name, choices in _CHOICES.items():
-        default = list(_DEFAULT_SYSTEMS if name == "system" else choices)
-        text = f"comma-separated list (default: {','.join(default)})"
-        parser.add_argument(f"--{name}", type=comma_separated(), default=default, help=text)
+    for name, default in _DEFAULTS.items():
+        text = f"comma-separated list (default: {','.join(default)}; with --fair: {','.join(_FAIR_DEFAULTS[name])})"
+        parser.add_argument(f"--{name}", type=comma_separated(), help=text)
+    parser.add_argument("--packets", action="store_true", help="generate synthetic packets instead of using sockets")
+    parser.add_argument("--fair", action="store_true", help="use a default node, and count the cost of events")
     parser.add_argument("--against", metavar="COMMIT", help="also measure this commit, as the system `earlier`")
     parser.add_argument(
         "--rounds", type=int, help=f"number of runs per system (default: 1; disable: {_DISABLE_ROUNDS})"
     )
-    parser.add_argument("--rate", type=float, default=1_200, help="new flows per second (default: 1200)")
+    parser.add_argument(
+        "--rate", type=float, default=1_200, help="new flows per second, or with --packets `inf` (default: 1200)"
+    )
     parser.add_argument("--seconds", type=float, default=10, help="duration of a window (default: 10, one table scan)")
     parser.add_argument("--windows", type=int, default=3, help="number of windows (default: 3)")
     parser.add_argument(
@@ -86,12 +103,19 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--tolerance", type=float, default=2, help="allowed error of the rate in percent (default: 2)")
     parser.add_argument("--flows", type=int, default=100_000, help="number of flows of the disabled backend")
     options = parser.parse_args()
+    options.packets |= options.fair
+    defaults = _FAIR_DEFAULTS if options.fair else _PACKET_DEFAULTS if options.packets else _DEFAULTS
     for name, choices in _CHOICES.items():
+        setattr(options, name, getattr(options, name) or list(defaults[name]))
         if unknown := set(getattr(options, name)) - set(choices):
             parser.error(f"unknown {name} {min(unknown)!r}: choose from {', '.join(choices)}")
     for name in ("rounds", "rate", "seconds", "windows", "time_wait", "flows"):
         if (value := getattr(options, name)) is not None and value <= 0:
             parser.error(f"--{name.replace('_', '-')} must be positive")
+    if options.packets and "routed" in options.topology:
+        parser.error("--packets and --fair need the topology `pair`")
+    if math.isinf(options.rate) and not options.packets:
+        parser.error("--rate inf needs --packets")
     if "earlier" in options.system and not options.against:
         parser.error("the system `earlier` needs --against")
     if options.against and "earlier" not in options.system:
@@ -111,14 +135,27 @@ def list_runs(options: argparse.Namespace) -> list[Case]:
 
 def measure(case: Case, options: argparse.Namespace) -> Result:
     tree = build_commit(options.against) if case.system == "earlier" else ROOT
-    settings = Settings(options.rate, options.time_wait, options.seconds, options.windows, options.tolerance / 100)
+    settings = Settings(
+        options.rate,
+        options.time_wait,
+        options.seconds,
+        options.windows,
+        options.tolerance / 100,
+        options.packets,
+        options.fair,
+    )
     if case.topology == "routed":
         with deploy_sites(tree, _AGENT_OPTIONS[case.system], options.rate * options.time_wait) as deployment:
             print_start(case, deployment)
             return SteadyRun(deployment, case.workload, settings).measure()
-    with (
-        deploy_conntrackd() if case.system == "conntrackd" else deploy_agents(tree, _AGENT_OPTIONS[case.system]) as pair
-    ):
+    with ExitStack() as stack:
+        if options.packets:
+            stack.enter_context(enlarge_table(options.rate, options.time_wait))
+        pair = stack.enter_context(
+            deploy_agents(tree, _AGENT_OPTIONS[case.system], has_default_node=options.fair)
+            if case.system in _AGENT_OPTIONS
+            else deploy_static_rules(_STATIC_PAIRS[case.system], has_default_node=options.fair)
+        )
         print_start(case, pair.deployment)
         if case.workload == "disable":
             return measure_disable(pair, options.flows)
@@ -151,8 +188,11 @@ def print_summary(results: Mapping[Case, Sequence[Result]]) -> None:
         text = f"{format_range(own, spec)} {unit}"
         for baseline in ("conntrackd", "earlier"):
             theirs = values.get(case._replace(system=baseline))
-            if theirs and median(theirs) and case.system in _AGENT_OPTIONS and case.system != baseline:
+            if theirs and median(theirs) and case.system not in ("conntrackd", baseline):
                 text += f", {median(own) / median(theirs):.2f} × {baseline}"
+        steady_runs = [run for run in results[case] if isinstance(run, SteadyResult)]
+        if capacities := [value for run in steady_runs for value in run.active_flows_per_cpu_s]:
+            text += f"; {format_capacity(capacities)}"
         print(f"{case!s:32} {text}")
 
 

@@ -14,6 +14,7 @@ from rocinante.tools.bench.gateway_pairs import AgentPair, ConntrackdPair
 from rocinante.tools.netns.gateway import VIRTUAL_ADDRESSES
 from rocinante.tools.netns.topology import GatewayLab
 from tests.benchmarks import gateway_traffic
+from tests.benchmarks.gateway_default_node import DefaultNodeLab
 from tests.benchmarks.gateway_deployment import (
     LOAD_SCRIPT,
     Deployment,
@@ -87,13 +88,16 @@ class BalancingPair:
 
 
 @contextmanager
-def _open_lab() -> Iterator[GatewayLab]:
-    with tempfile.TemporaryDirectory() as directory, GatewayLab(Path(directory)) as lab:
+def _open_lab(*, has_default_node: bool = False) -> Iterator[GatewayLab]:
+    lab_type = DefaultNodeLab if has_default_node else GatewayLab
+    with tempfile.TemporaryDirectory() as directory, lab_type(Path(directory)) as lab:
         yield lab
 
 
 @contextmanager
-def deploy_agents(tree: Path = ROOT, options: Sequence[str] = ()) -> Iterator[BalancingPair]:
+def deploy_agents(
+    tree: Path = ROOT, options: Sequence[str] = (), *, has_default_node: bool = False
+) -> Iterator[BalancingPair]:
     """Runs the node and the agents from the source tree `tree`."""
     listen, *backends = (f"{host}:{FILL_PORT}" for host in (SERVICE, *BACKENDS))
     services = describe_load_services(SERVICE, BACKENDS)
@@ -103,7 +107,7 @@ def deploy_agents(tree: Path = ROOT, options: Sequence[str] = ()) -> Iterator[Ba
         statuses = [status for address in BACKENDS for status in system.node.read_backend(address)]
         return sum(status["gets_new_sessions"] and status["observers"] == 2 for status in statuses)
 
-    with _open_lab() as lab:
+    with _open_lab(has_default_node=has_default_node) as lab:
         (path := lab.directory / "services.yaml").write_text(yaml.safe_dump({"services": services}))
         with chdir(tree):
             system = AgentPair(lab, ("--services", str(path), *options))
@@ -120,10 +124,13 @@ def _read_agent_rules() -> str:
 
 
 @contextmanager
-def deploy_conntrackd() -> Iterator[BalancingPair]:
+def deploy_static_rules(
+    pair_type: type[AgentPair | ConntrackdPair], *, has_default_node: bool = False
+) -> Iterator[BalancingPair]:
+    """Runs a system on gateways that have a copy of the agent's rules."""
     rules = _read_agent_rules()
-    with _open_lab() as lab:
-        pair = BalancingPair(ConntrackdPair(lab))
+    with _open_lab(has_default_node=has_default_node) as lab:
+        pair = BalancingPair(pair_type(lab))
         for gateway in lab.gateways:
             gateway.host.run("nft", "-f", "-", text=rules)
         yield pair

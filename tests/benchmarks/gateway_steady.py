@@ -1,19 +1,20 @@
 """Measures a deployment under a fixed rate of new flows, once its tables have stopped growing."""
 
 import itertools
+import math
 import random
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 from typing import Final, NamedTuple
 
 from rocinante.limits import MIB
 from tests.benchmarks.command_line import format_range
-from tests.benchmarks.gateway_deployment import LOAD_SCRIPT, Deployment, count_entries, read_cpu_s
+from tests.benchmarks.gateway_deployment import Deployment, count_entries, count_responses, read_cpu_s
 from tests.benchmarks.gateway_long_flows import LongFlows
 from tests.e2e.layer4.echo import TCP, UDP
 
@@ -31,11 +32,14 @@ _EXPIRY_SHARE: Final = 0.15
 
 class Settings(NamedTuple):
     rate: float
+    """Infinite for as many flows as the generator can send."""
     time_wait_s: int
     window_s: float
     windows: int
     tolerance: float
     """The share by which the achieved rate of a window may differ from `rate`."""
+    is_synthetic: bool = False
+    counts_events: bool = False
 
 
 class Reading(NamedTuple):
@@ -54,6 +58,8 @@ class SteadyResult:
     cpu_us: list[float]
     """The CPU time of all replicating processes per new flow."""
     cores: dict[str, list[float]]
+    active_flows_per_cpu_s: list[float]
+    """The new flows per second of CPU time in a pair's active agent or conntrackd."""
     memory_mib: dict[str, float]
     entries: list[list[int]]
     """The size of each gateway's table, before the first window and after each."""
@@ -61,6 +67,8 @@ class SteadyResult:
     wan_bytes_per_s: list[float]
     long_flows: int
     survivors: int
+    events_us: float = 0.0
+    """The forwarding path's CPU time per flow for its conntrack events, if `cpu_us` includes that."""
 
     def __str__(self) -> str:
         rate = max(median(self.per_second), 1)
@@ -70,6 +78,10 @@ class SteadyResult:
             f"{format_range([100 * value for value in cores], '.1f')} % of a core"
             for name, cores in self.cores.items()
         )
+        if self.events_us:
+            lines.append(f"events     {self.events_us:4.0f} µs in the forwarding path")
+        if self.active_flows_per_cpu_s:
+            lines.append(f"capacity   {format_capacity(self.active_flows_per_cpu_s)}")
         lines.append(f"entries    {self.entries[0]} before the windows, {self.entries[-1]} after them")
         if ages_ms := sorted(1000 * age_s for age_s in self.copy_ages_s):
             lines.append(
@@ -81,6 +93,10 @@ class SteadyResult:
             lines.append(f"WAN        {kilobytes} kB/s, {median(self.wan_bytes_per_s) / rate:.0f} bytes per connection")
         lines.append(f"failover   {self.survivors} of {self.long_flows} long flows survived")
         return "\n    ".join(lines)
+
+
+def format_capacity(flows_per_cpu_s: Sequence[float]) -> str:
+    return f"{format_range(flows_per_cpu_s, ',.0f')} flows per second of CPU time in the active process"
 
 
 class SteadyRun:
@@ -97,9 +113,8 @@ class SteadyRun:
         with self._long_flows as long_flows:
             for kind in _OLD_FLOWS[self._workload]:
                 long_flows.open(kind)
-            arguments = ("open", self._workload, deployment.service, str(self._settings.rate), *deployment.sources[1:])
-            log = deployment.directory / "client.log"
-            self._client = deployment.clients.start_python(*LOAD_SCRIPT, *arguments, log=log, pipe=True)
+            is_synthetic = self._settings.is_synthetic
+            self._client = deployment.start_load(self._workload, self._settings.rate, is_synthetic=is_synthetic)
             with self._use_long_flows() as copy_ages_s:
                 readings = [self._wait_until_steady()]
                 self._is_measuring = True
@@ -108,7 +123,9 @@ class SteadyRun:
                     self._check_rate(*readings[-2:])
             memory_mib = {name: process.memory_info().rss / MIB for name, process in deployment.processes.items()}
             deployment.fail_over()
-            return self._summarize(readings, memory_mib, copy_ages_s, long_flows.count_survivors())
+            result = self._summarize(readings, memory_mib, copy_ages_s, long_flows.count_survivors())
+        events_us = deployment.measure_events_us(self._workload) if self._settings.counts_events else 0.0
+        return replace(result, cpu_us=[cpu_us + events_us for cpu_us in result.cpu_us], events_us=events_us)
 
     @contextmanager
     def _use_long_flows(self) -> Iterator[list[float]]:
@@ -162,18 +179,14 @@ class SteadyRun:
             gateway.run("conntrack", "-L", "--mark", "1")  # matches no entry
         entries = [count_entries(gateway) for gateway in deployment.gateways]
         time.sleep(max(0, due_s - time.monotonic()))
-        assert self._client.stdin is not None
-        assert self._client.stdout is not None
-        self._client.stdin.write(b"\n")
-        self._client.stdin.flush()
-        responses, time_s = int(self._client.stdout.readline()), time.monotonic()
+        responses, time_s = count_responses(self._client), time.monotonic()
         cpu_s = {name: read_cpu_s(process) for name, process in deployment.processes.items()}
         wan_bytes = deployment.count_wan_bytes() if deployment.count_wan_bytes else 0
         return Reading(time_s, responses, cpu_s, entries, wan_bytes)
 
     def _check_rate(self, before: Reading, after: Reading) -> None:
         rate = (after.responses - before.responses) / (after.time_s - before.time_s)
-        if abs(rate / self._settings.rate - 1) > self._settings.tolerance:
+        if math.isfinite(self._settings.rate) and abs(rate / self._settings.rate - 1) > self._settings.tolerance:
             raise SystemExit(
                 f"the rate was not held: {rate:,.0f} of {self._settings.rate:,.0f} flows/s got a response, with "
                 f"{after.entries} entries. Stop other work on this host, or lower --rate"
@@ -187,12 +200,17 @@ class SteadyRun:
             return [(end - start) / (end_s - start_s) for (start, start_s), (end, end_s) in itertools.pairwise(points)]
 
         per_second = compute_rates([reading.responses for reading in readings])
-        all_cores = compute_rates([sum(reading.cpu_s.values()) for reading in readings])
+
+        def compute_us_per_flow(cpu_s: Sequence[float]) -> list[float]:
+            return [1e6 * cores / max(rate, 1) for cores, rate in zip(compute_rates(cpu_s), per_second, strict=True)]
+
+        active_cpu_s = [reading.cpu_s.get("active", 0.0) for reading in readings]
         wan_bytes_per_s = compute_rates([reading.wan_bytes for reading in readings])
         return SteadyResult(
             per_second=per_second,
-            cpu_us=[1e6 * cores / max(rate, 1) for cores, rate in zip(all_cores, per_second, strict=True)],
+            cpu_us=compute_us_per_flow([sum(reading.cpu_s.values()) for reading in readings]),
             cores={name: compute_rates([reading.cpu_s[name] for reading in readings]) for name in memory_mib},
+            active_flows_per_cpu_s=[1e6 / cpu_us for cpu_us in compute_us_per_flow(active_cpu_s) if cpu_us],
             memory_mib=memory_mib,
             entries=[reading.entries for reading in readings],
             copy_ages_s=copy_ages_s,

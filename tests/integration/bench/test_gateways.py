@@ -53,6 +53,16 @@ def test_steady_run_reports_copies_and_survivors(case):
     assert bool(run["wan_bytes_per_s"]) == (topology == "routed")
 
 
+@pytest.mark.parametrize("system", ["agent", "agent-static", "conntrackd"])
+def test_fair_run_counts_the_events_of_synthetic_flows(system):
+    options = ("--fair", "--workload=short", f"--system={system}", "--tolerance=inf")
+    (run,) = read_results("gateway", *SHORT_RUN, *options)[f"pair short {system}"]
+    assert min(run["per_second"]) > 0
+    assert run["events_us"] != 0
+    assert run["active_flows_per_cpu_s"]
+    assert run["survivors"] >= 100
+
+
 def test_steady_run_fails_if_the_rate_is_not_held():
     options = ("--topology=pair", "--workload=short", "--system=conntrackd", "--tolerance=0")
     process = run_benchmark("gateway", *SHORT_RUN, *options)
