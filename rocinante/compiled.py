@@ -8,6 +8,9 @@ from pathlib import Path
 from typing import Final
 
 COMPILED_MODULES: Final[tuple[str, ...]] = (
+    "rocinante.agents.conntrack.message_decoder",
+    "rocinante.agents.conntrack.record_codec",
+    "rocinante.agents.conntrack.request_encoder",
     "rocinante.agents.haproxy.update_codec",
     "rocinante.flows.batch_bytes",
     "rocinante.formats.flow_objects",
@@ -15,6 +18,7 @@ COMPILED_MODULES: Final[tuple[str, ...]] = (
     "rocinante.tables.slot_writer",
 )
 LAYOUT_MODULES: Final[tuple[str, ...]] = (
+    "rocinante.agents.conntrack.layout",
     "rocinante.agents.haproxy.layout",
     "rocinante.flows.layout",
     "rocinante.stick_tables.layout",

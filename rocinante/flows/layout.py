@@ -29,10 +29,12 @@ WIDE_BYTES: Final = WIDE_LAYOUT.size
 TAIL_BYTES_MIN: Final = 3
 """Size of the two lengths in the tail of a variable-length value."""
 UPDATED_OFFSET: Final = 8
+MARK_OFFSET: Final = 16
 FLAGS_OFFSET: Final = 20
 LOW_FLAGS_OFFSET: Final = FLAGS_OFFSET + 1
 """Offset of the byte that has all flags except `REPLY_V4`."""
 STATE_OFFSET: Final = 22
+COUNTERS_OFFSET: Final = 24
 BACKEND_OFFSET: Final = struct.calcsize(_COMMON_FORMAT)
 STATE_COUNT: Final = 10
 """Number of members of `TcpState`."""

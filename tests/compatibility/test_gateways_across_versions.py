@@ -9,9 +9,10 @@ import pytest
 import rocinante
 from rocinante import agents
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.entry import NO_STATE, ConntrackStatus
+from rocinante.agents.conntrack.entry import ConntrackStatus
 from rocinante.agents.conntrack.gateway import Gateway
-from rocinante.agents.conntrack.record_conversion import entry_to_record
+from rocinante.agents.conntrack.layout import NO_STATE
+from rocinante.agents.conntrack.record_codec import entry_to_record
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.flows import parse_address

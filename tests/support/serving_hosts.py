@@ -5,7 +5,8 @@ from dataclasses import dataclass
 from rocinante.agents.balancer.fault_file import FaultFile
 from rocinante.agents.balancer.readiness import BgpState
 from rocinante.agents.balancer.serving import PASSED, Finding
-from rocinante.agents.conntrack.entry import DST_NAT, SEEN_REPLY, TCP, ConntrackEntry
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.layout import DST_NAT, SEEN_REPLY, TCP
 from rocinante.agents.gateway.announcements import open_route_file
 from rocinante.agents.gateway.announcer import RouteSelector
 from rocinante.agents.gateway.host import GatewayHost

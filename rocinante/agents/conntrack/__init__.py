@@ -20,7 +20,7 @@
 | record_conversion, backend_field | conversion between conntrack entries and flow records; the backend in a record |
 | consistency_check, metrics | replication coverage; the agent's metrics |
 | saved_state | state that survives an agent restart |
-| ctnetlink, netlink, netlink_requests, entry | access to the conntrack table, and its netlink messages |
+| ctnetlink, netlink, request_encoder, entry | access to the conntrack table, and its netlink messages |
 | dump_decoder, event_filter, obsolete_events | skipping closed entries, needless events, and replaced ones |
 | event_pacing, poll_set | reading events in batches; waiting for input |
 | addresses, sysctl | the host's IP addresses; kernel settings |

@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 
-from rocinante.agents.conntrack.backend_field import strip_backend
 from rocinante.agents.conntrack.constants import AUDIT_SAMPLE_SIZE, AUDIT_SETTLED_S
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.local_flows import LocalFlows
+from rocinante.agents.conntrack.record_codec import strip_backend
 from rocinante.agents.conntrack.record_conversion import has_same_forwarding, is_tuple_reused
 from rocinante.agents.conntrack.traffic import Carrier
 from rocinante.client import FlowLookupResult

@@ -8,20 +8,20 @@ policy, so the scans extend it."""
 from operator import gt
 
 from rocinante.agents.conntrack import constants
-from rocinante.agents.conntrack.entry import ASSURED, ESTABLISHED, TCP, ConntrackEntry
+from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NEVER, LocalFlow
 from rocinante.agents.conntrack.flow_table import FlowTable
+from rocinante.agents.conntrack.layout import ASSURED, ESTABLISHED, TCP
+from rocinante.agents.conntrack.record_codec import entry_to_record, record_to_entry
 from rocinante.agents.conntrack.record_conversion import (
     NO_COUNTS,
     add_base_counters,
-    entry_to_record,
     extend_established_deadline,
     get_counters,
     has_newer_seqadj,
     inherit_omitted_fields,
     is_earlier_connection_stage,
     merge_remote_record,
-    record_to_entry,
 )
 from rocinante.agents.conntrack.traffic import TrafficObserver
 from rocinante.agents.conntrack.write_queue import WriteQueue

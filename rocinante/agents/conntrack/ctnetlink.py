@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Final, Protocol
 
 from rocinante.agents.backlog import EventBacklog
-from rocinante.agents.conntrack import netlink, netlink_requests
+from rocinante.agents.conntrack import netlink, request_encoder
 from rocinante.agents.conntrack.constants import (
     DATAGRAM_BYTES,
     DUMP_DATAGRAMS_MAX,
@@ -22,24 +22,19 @@ from rocinante.agents.conntrack.constants import (
     READ_EVENTS_MAX,
     REQUESTS_PER_SEND,
 )
-from rocinante.agents.conntrack.dump_decoder import ClosedEntries, DumpDecoder
 from rocinante.agents.conntrack.entry import (
-    CT_DELETE,
-    CT_NEW,
-    EXPECTATION_NEW,
     PORT_PROTOCOLS,
     UNKNOWN_TIMEOUTS,
     ConntrackEntry,
     ConntrackStatus,
-    EntryDecoder,
-    decode_expectation_master,
 )
+from rocinante.agents.conntrack.entry_extensions import get_policy_timeout_s, strip_conntrack_helper
 from rocinante.agents.conntrack.event_filter import BPF_INSTRUCTION_BYTES, build_event_filter
+from rocinante.agents.conntrack.layout import CT_DELETE, CT_GET, CT_NEW, EXPECTATION_NEW
+from rocinante.agents.conntrack.message_decoder import ClosedEntries, EntryDecoder
 from rocinante.agents.conntrack.netlink import MalformedMessage
-from rocinante.agents.conntrack.obsolete_events import drop_obsolete_events
 from rocinante.agents.conntrack.sysctl import NO_ZONES
 from rocinante.agents.errors import AgentError
-from rocinante.flows.extensions import ExtensionKind, unpack_extensions
 
 _NETLINK_NETFILTER: Final = 12
 _SO_MEMINFO: Final = 55
@@ -60,6 +55,7 @@ or it has no space for labels because no local rule uses them. The kernel applie
 _LOOKUP_BATCH_SIZE: Final = 16
 """Number of entries looked up per system call. Each response uses a few KiB of the socket buffer."""
 _SEQUENCE: Final = struct.Struct(">8xI")
+_DUMP_REQUEST: Final = netlink.encode_request(CT_GET, netlink.DUMP, bytes(4))
 
 
 class NetlinkSocket(Protocol):
@@ -173,19 +169,19 @@ class ConntrackEventReader:
         `on_destroy` also receives the port ID of the socket that deleted the entry, or 0 if the kernel removed it.
         `on_expectation` receives the original tuple of a connection whose helper has announced a related one."""
         events = list(islice(read_queued(self._socket), READ_EVENTS_MAX))
-        decode = self._decoder.decode
-        for datagram in drop_obsolete_events(events):
-            kind = netlink.peek_message_type(datagram)
+        for event in self._decoder.decode_events(events):
+            if not isinstance(event, bytes):
+                on_update(event)
+                continue
+            kind = netlink.peek_message_type(event)
             try:
-                if kind == CT_NEW:
-                    on_update(decode(datagram))
-                elif kind == CT_DELETE:
-                    on_destroy(decode(datagram), netlink.peek_port_id(datagram))
+                if kind == CT_DELETE:
+                    on_destroy(self._decoder.decode(event), netlink.peek_port_id(event))
                 elif kind == EXPECTATION_NEW:
-                    on_expectation(decode_expectation_master(datagram))
-                elif not datagram:
+                    on_expectation(self._decoder.decode_expectation_master(event))
+                elif kind == CT_NEW or not event:
                     self.overrun = True
-                    self.overruns += 1
+                    self.overruns += not event
             except MalformedMessage:  # treat the event as lost, which triggers a table scan
                 self.overrun = True
         return len(events)
@@ -207,9 +203,11 @@ class ConntrackTableDumper:
         default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS,
     ) -> None:
         self._socket = open_socket()
-        self._decoder = DumpDecoder(default_timeouts_s)
+        self._decoder = EntryDecoder(default_timeouts_s)
         self._skips_closed = False
         self._closed: ClosedEntries | None = None
+        self.skipped_count = 0
+        """The number of closed entries that the last dump has skipped."""
         self.running = False
         self.is_complete = True
         """Whether the last dump included every entry that existed throughout the dump."""
@@ -218,29 +216,30 @@ class ConntrackTableDumper:
         return self._socket.fileno()
 
     def start(self, *, skips_closed: bool = False, closed: ClosedEntries | None = None) -> None:
-        """Starts a dump. `DumpDecoder.decode` describes the arguments."""
-        self._socket.send(netlink_requests.DUMP)
+        """Starts a dump. `EntryDecoder.decode_dump` describes the arguments."""
+        self._socket.send(_DUMP_REQUEST)
         self._skips_closed, self._closed = skips_closed, closed
+        self.skipped_count = 0
         self.running = self.is_complete = True
 
-    def read(self, on_entry: Callable[[ConntrackEntry], None], limit: int = DUMP_DATAGRAMS_MAX) -> None:
-        """Reads up to `limit` datagrams of the dump and passes each entry to `on_entry`. Clears `running` when the dump
-        ends."""
+    def read(self, limit: int = DUMP_DATAGRAMS_MAX) -> list[ConntrackEntry]:
+        """Returns the entries in up to `limit` datagrams of the dump. Clears `running` when the dump ends."""
+        entries: list[ConntrackEntry] = []
         for _ in range(limit):
             try:
                 datagram = self._socket.recv(DATAGRAM_BYTES)
-                for entry in self._decoder.decode(
-                    datagram, self._handle_message, skips_closed=self._skips_closed, closed=self._closed
-                ):
-                    on_entry(entry)
+                self.skipped_count += self._decoder.decode_dump(
+                    datagram, entries, self._handle_message, self._skips_closed, self._closed
+                )
             except BlockingIOError:
-                return
+                break
             except MalformedMessage:  # the dump continues
                 self.is_complete = False
             except OSError:  # the dump has ended
                 self.is_complete = self.running = False
             if not self.running:
-                return
+                break
+        return entries
 
     def _handle_message(self, header: netlink.NetlinkMessage) -> None:
         """Clears `is_complete` if the kernel aborted the dump, because entries that it omitted may still exist."""
@@ -284,7 +283,13 @@ class CtnetlinkClient:
         """Deletes all entries that conflict with either tuple of `entries`, then creates `entries` as `create` does.
         This breaks local connections that use those tuples."""
         self.delete(entries)
-        self.send([netlink_requests.DELETE_BY_REPLY(entry, 0) for entry in entries if entry.protocol in PORT_PROTOCOLS])
+        self.send(
+            [
+                request_encoder.encode_delete(entry, by_reply=True)
+                for entry in entries
+                if entry.protocol in PORT_PROTOCOLS
+            ]
+        )
         return self._submit_entries(dict(enumerate(entries)), self._encode_create)
 
     def change(self, entries: Sequence[ConntrackEntry]) -> dict[int, int]:
@@ -294,7 +299,7 @@ class CtnetlinkClient:
         ENOENT means that the entry does not exist. EBUSY means that a local conntrack helper (FTP, SIP) created the
         entry, in which case its timeout is not shortened to the point where it would soon expire."""
         expiring = {index: entry for index, entry in enumerate(entries) if entry.timeout_s <= _EXPIRING_TIMEOUT_S}
-        rejected = self._submit_entries(expiring, netlink_requests.encode_set_status, *_TOLERATED_ERRNOS)
+        rejected = self._submit_entries(expiring, request_encoder.encode_set_status, *_TOLERATED_ERRNOS)
         remaining = {index: entry for index, entry in enumerate(entries) if index not in rejected}
         rejected |= self._submit_entries(remaining, self._encode_update, *_TOLERATED_ERRNOS)
         by_helper = {
@@ -318,7 +323,7 @@ class CtnetlinkClient:
         for start in range(0, len(entries), _LOOKUP_BATCH_SIZE):
             chunk = entries[start : start + _LOOKUP_BATCH_SIZE]
             results |= self._query_entries(
-                [netlink_requests.FIND(entry, start + index) for index, entry in enumerate(chunk)]
+                [request_encoder.encode_lookup(entry, start + index) for index, entry in enumerate(chunk)]
             )
         return results
 
@@ -334,28 +339,30 @@ class CtnetlinkClient:
 
     def set_timeouts(self, entries: Sequence[tuple[ConntrackEntry, int]]) -> None:
         """Sets the timeout of existing entries, given as (entry, seconds) pairs, and changes nothing else."""
-        self.send([netlink_requests.SET_TIMEOUT(entry, 0, timeout_s) for entry, timeout_s in entries])
+        self.send([request_encoder.encode_set_timeout(entry, timeout_s) for entry, timeout_s in entries])
 
     def set_liberal(self, entries: Sequence[ConntrackEntry]) -> None:
         """Disables TCP window checks for existing entries (liberal mode), and changes nothing else."""
-        self.send([netlink_requests.SET_LIBERAL(entry, 0) for entry in entries])
+        self.send([request_encoder.encode_set_liberal(entry) for entry in entries])
 
     def delete(self, entries: Sequence[ConntrackEntry]) -> None:
-        self.send([netlink_requests.DELETE(entry, 0) for entry in entries])
+        self.send([request_encoder.encode_delete(entry) for entry in entries])
 
     def find_conflicts(self, entry: ConntrackEntry) -> list[ConntrackEntry]:
         """Returns the kernel's entries that use the original or the reply tuple of `entry`."""
-        matches = self._query_entries([netlink_requests.FIND(entry, 0), netlink_requests.FIND_BY_REPLY(entry, 1)])
+        matches = self._query_entries(
+            [request_encoder.encode_lookup(entry, 0), request_encoder.encode_lookup(entry, 1, by_reply=True)]
+        )
         return list({match[:_IDENTITY_FIELD_COUNT]: match for match in matches.values()}.values())
 
     def close(self) -> None:
         self._socket.close()
 
     def _encode_create(self, entry: ConntrackEntry, sequence: int) -> bytes:
-        return netlink_requests.encode_create(entry, sequence, self._default_timeouts_s)
+        return request_encoder.encode_create(entry, sequence, self._default_timeouts_s)
 
     def _encode_update(self, entry: ConntrackEntry, sequence: int) -> bytes:
-        return netlink_requests.encode_update(entry, sequence, self._default_timeouts_s)
+        return request_encoder.encode_update(entry, sequence, self._default_timeouts_s)
 
     def _submit_entries(
         self, entries: Mapping[int, ConntrackEntry], encode: Callable[[ConntrackEntry, int], bytes], *expected: int
@@ -372,9 +379,7 @@ class CtnetlinkClient:
             self.installed += len(entries) - len(rejected)
         if encode in (self._encode_create, self._encode_update):
             self._policy_entries += [
-                entry
-                for entry in entries.values()
-                if entry.extras and ExtensionKind.TIMEOUT in unpack_extensions(entry.extras)
+                entry for entry in entries.values() if entry.extras and get_policy_timeout_s(entry.extras)
             ]
         return rejected
 
@@ -383,7 +388,7 @@ class CtnetlinkClient:
         returns the same errno for every feature that it was built without."""
         if error != errno.EOPNOTSUPP or not entry.zone:
             return error
-        return NO_ZONES if self.send([netlink_requests.FIND(entry, 0)]).get(0) == error else error
+        return NO_ZONES if self.send([request_encoder.encode_lookup(entry, 0)]).get(0) == error else error
 
     def _retry_without_helpers(
         self,
@@ -396,8 +401,7 @@ class CtnetlinkClient:
         retries = {
             index: entry
             for index, error in errors.items()
-            if error == errno.EOPNOTSUPP
-            and (entry := netlink_requests.strip_conntrack_helper(entries[index])) is not None
+            if error == errno.EOPNOTSUPP and (entry := strip_conntrack_helper(entries[index])) is not None
         }
         other_errors = {index: error for index, error in errors.items() if index not in retries}
         return other_errors | (self.send([encode(entry, index) for index, entry in retries.items()]) if retries else {})

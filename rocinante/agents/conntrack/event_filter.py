@@ -10,7 +10,7 @@
 import struct
 from typing import Final, NamedTuple
 
-from rocinante.agents.conntrack.entry import CT_DELETE, TIME_WAIT
+from rocinante.agents.conntrack.layout import CT_DELETE, TIME_WAIT
 from rocinante.agents.conntrack.record_conversion import HALF_OPEN_STATES
 
 _BPF_INSTRUCTION: Final = struct.Struct("=HBBI")

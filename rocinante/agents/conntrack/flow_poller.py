@@ -10,10 +10,13 @@ from math import inf
 
 from rocinante.agents.conntrack.constants import INSTALL_BATCH_SIZE, LATE_SCAN_S
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.entry import PROTOCOL_OFFSET, TCP, ConntrackEntry
+from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.flow import LocalFlow
+from rocinante.agents.conntrack.layout import TCP
 from rocinante.agents.conntrack.local_flows import LocalFlows
-from rocinante.agents.conntrack.record_conversion import STICKY_FLAGS, STICKY_FLAGS_OFFSET, record_to_entry
+from rocinante.agents.conntrack.record_codec import record_to_entry
+from rocinante.agents.conntrack.record_conversion import STICKY_FLAGS, STICKY_FLAGS_OFFSET
+from rocinante.flows.layout import PROTOCOL_OFFSET
 
 
 class FlowPoller:

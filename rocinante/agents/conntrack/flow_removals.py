@@ -18,29 +18,20 @@ The other gateways let their entries of an ended record expire (orphans.py), and
 from collections.abc import Callable, Iterable
 
 from rocinante.agents.conntrack.constants import CLOCK_TOLERANCE_MS, ENDED_FLOWS_MAX, UNACKNOWLEDGED_TIMEOUT_S
-from rocinante.agents.conntrack.entry import (
-    ASSURED,
-    CLOSE,
-    ESTABLISHED,
-    NO_STATE,
-    SEEN_REPLY,
-    TCP,
-    TIME_WAIT,
-    ConntrackEntry,
-)
+from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, LocalFlow
 from rocinante.agents.conntrack.flow_table import FlowTable
+from rocinante.agents.conntrack.layout import ASSURED, CLOSE, ESTABLISHED, NO_STATE, SEEN_REPLY, TCP, TIME_WAIT
 from rocinante.agents.conntrack.local_balancer import LocalBalancer, get_route
+from rocinante.agents.conntrack.record_codec import entry_to_record, record_to_entry
 from rocinante.agents.conntrack.record_conversion import (
     ESTABLISHED_TIMEOUT_INDEX,
     HALF_OPEN_STATES,
     NO_COUNTS,
     STICKY_FLAGS_OFFSET,
     add_base_counters,
-    entry_to_record,
     has_same_nat,
     inherit_omitted_fields,
-    record_to_entry,
     replace_counters,
     with_state,
 )

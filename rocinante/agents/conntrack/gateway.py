@@ -31,7 +31,7 @@ from rocinante.agents.conntrack.metrics import ConntrackMetrics
 from rocinante.agents.conntrack.omissions import OmissionFinder
 from rocinante.agents.conntrack.packet_hold import NetfilterQueue, ReplyPacketHolder
 from rocinante.agents.conntrack.readiness import ReplicationFacts
-from rocinante.agents.conntrack.record_conversion import entry_to_record, record_to_entry
+from rocinante.agents.conntrack.record_codec import entry_to_record, record_to_entry
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import HostAddresses, ReplicationScope, VirtualAddressTracker
 from rocinante.agents.conntrack.role_switch import RoleSwitch

@@ -17,7 +17,8 @@ from rocinante.agents.conntrack.constants import HELPER_CHECK_BATCH_SIZE, HELPER
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.local_flows import LocalFlows
-from rocinante.agents.conntrack.record_conversion import entry_to_record, has_newer_seqadj, record_to_entry
+from rocinante.agents.conntrack.record_codec import entry_to_record, record_to_entry
+from rocinante.agents.conntrack.record_conversion import has_newer_seqadj
 
 _ZONE_BYTES: Final = 2
 

@@ -7,8 +7,9 @@ packet counters have not changed, and that no gateway has renewed the record (tr
 from typing import NamedTuple
 
 from rocinante.agents.conntrack.constants import DEADLINE_TOLERANCE_MS
-from rocinante.agents.conntrack.entry import OFFLOAD, ConntrackEntry
+from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.flow import LocalFlow
+from rocinante.agents.conntrack.layout import OFFLOAD
 from rocinante.agents.conntrack.record_conversion import NO_COUNTS, get_counters
 from rocinante.flows.value import times_ms
 

@@ -15,25 +15,25 @@ from typing import Final
 
 from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, INSTALL_BATCH_SIZE, SHORT_TIMEOUT_S
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.entry import ESTABLISHED, PROTOCOL_OFFSET, TCP, ConntrackEntry
+from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NEVER, LocalFlow
+from rocinante.agents.conntrack.layout import ESTABLISHED, TCP
 from rocinante.agents.conntrack.local_flows import LocalFlows
+from rocinante.agents.conntrack.record_codec import entry_to_record, record_to_entry
 from rocinante.agents.conntrack.record_conversion import (
     HALF_OPEN_STATES,
     STICKY_FLAGS,
     STICKY_FLAGS_OFFSET,
-    entry_to_record,
     has_newer_seqadj,
     has_same_nat,
     is_earlier_connection_stage,
     is_tuple_reused,
-    record_to_entry,
     state_differs,
     with_deadline,
 )
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, read_cut_time_ms, read_extensions
-from rocinante.flows.layout import STATE_OFFSET, WIDE_BYTES
+from rocinante.flows.layout import PROTOCOL_OFFSET, STATE_OFFSET, WIDE_BYTES
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import times_ms
 

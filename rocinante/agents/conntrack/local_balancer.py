@@ -4,8 +4,8 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from operator import attrgetter
 from typing import Final, Protocol
 
-from rocinante.agents.conntrack.dump_decoder import ClosedEntries
 from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.message_decoder import ClosedEntries
 
 Route = tuple[int, bytes, int, bytes, int]
 """The protocol, a frontend's address and port, and a backend's address and port."""

@@ -10,7 +10,11 @@ from typing import Final
 from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, SHORT_TIMEOUT_S
 from rocinante.agents.conntrack.copies import Copies
-from rocinante.agents.conntrack.entry import (
+from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry
+from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NEVER, LocalFlow
+from rocinante.agents.conntrack.flow_removals import FlowRemovals
+from rocinante.agents.conntrack.flow_table import FlowTable
+from rocinante.agents.conntrack.layout import (
     ASSURED,
     ESTABLISHED,
     NO_STATE,
@@ -20,19 +24,14 @@ from rocinante.agents.conntrack.entry import (
     SYN_SENT,
     TCP,
     TIME_WAIT,
-    UNKNOWN_TIMEOUTS,
-    ConntrackEntry,
 )
-from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NEVER, LocalFlow
-from rocinante.agents.conntrack.flow_removals import FlowRemovals
-from rocinante.agents.conntrack.flow_table import FlowTable
 from rocinante.agents.conntrack.new_flows import NewFlows
 from rocinante.agents.conntrack.orphans import Orphans
+from rocinante.agents.conntrack.record_codec import entry_to_record
 from rocinante.agents.conntrack.record_conversion import (
     HALF_OPEN_STATES,
     STICKY_FLAGS_OFFSET,
     add_base_counters,
-    entry_to_record,
     extend_established_deadline,
     has_newer_seqadj,
     has_same_forwarding,

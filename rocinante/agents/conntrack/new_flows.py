@@ -10,19 +10,11 @@ record. It is written only to replace the record of an earlier connection, or if
 from typing import Final
 
 from rocinante.agents.conntrack.constants import DEADLINE_TOLERANCE_MS, ENDED_FLOW_TIMEOUT_S, TIMEOUT_RESOLUTION_MS
-from rocinante.agents.conntrack.entry import (
-    ASSURED,
-    CLOSE,
-    DST_NAT,
-    ESTABLISHED,
-    NO_STATE,
-    SEEN_REPLY,
-    TCP,
-    ConntrackEntry,
-)
+from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, LocalFlow
 from rocinante.agents.conntrack.flow_removals import FlowRemovals
 from rocinante.agents.conntrack.flow_table import FlowTable
+from rocinante.agents.conntrack.layout import ASSURED, CLOSE, DST_NAT, ESTABLISHED, NO_STATE, SEEN_REPLY, TCP
 from rocinante.agents.conntrack.record_conversion import (
     NO_COUNTS,
     add_base_counters,

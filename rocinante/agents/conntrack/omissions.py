@@ -7,7 +7,7 @@ from enum import Enum, auto
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.flow_table import FlowTable
 from rocinante.agents.conntrack.local_balancer import Route, get_route
-from rocinante.agents.conntrack.record_conversion import entry_to_record, record_to_entry
+from rocinante.agents.conntrack.record_codec import entry_to_record, record_to_entry
 from rocinante.flows.record import CLOSED_STATES
 
 

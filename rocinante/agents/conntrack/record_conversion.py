@@ -1,46 +1,27 @@
-"""Converts between conntrack entries and flow records, and compares records. Performs no I/O.
+"""Compares and merges the records of one flow (record_codec.py). Performs no I/O.
 
-A record contains everything that another gateway needs to continue the connection. It always
-includes the reply tuple, even without NAT, which distinguishes gateway records from those of a sniffer or load
-balancer.
-
-Records are encoded directly as bytes (docs/internals/flow-format.md), because an intermediate object would cost more
-than decoding and encoding together. The few entries that have extension fields (*extras*, see `extensions.py`) use the
-variable layout. Equivalent records can have different layouts, so always compare records with the functions in this
-module, never bytewise."""
+The rules work on the encoded values, because an intermediate object would cost more than decoding and encoding
+together. Equivalent records can have different layouts, so always compare records with the functions in this module,
+never bytewise."""
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, Protocol
 
-from rocinante.agents.conntrack.backend_field import add_backend
-from rocinante.agents.conntrack.entry import (
-    ASSURED,
-    ESTABLISHED,
-    ICMP_ECHO_TYPES,
-    NO_STATE,
-    PROTOCOL_OFFSET,
-    SEEN_REPLY,
-    SYN_RECV,
-    SYN_SENT,
-    TCP,
-    UNKNOWN_TIMEOUTS,
-    ConntrackEntry,
-    default_timeout_index,
-)
+from rocinante.agents.conntrack.entry import ICMP_ECHO_TYPES, UNKNOWN_TIMEOUTS, ConntrackEntry, default_timeout_index
+from rocinante.agents.conntrack.layout import ASSURED, ESTABLISHED, NO_STATE, SEEN_REPLY, SYN_RECV, SYN_SENT, TCP
+from rocinante.agents.conntrack.record_codec import add_backend
 from rocinante.flows import BatchKind, FlowFlag, TcpState
 from rocinante.flows.batch import build_batch, build_variable_length_batch
 from rocinante.flows.extensions import ExtensionKind, Extensions, pack_extensions, read_extensions
 from rocinante.flows.layout import (
     BACKEND_V4,
     FLAGS_OFFSET,
-    HAS_REPLY,
-    KEY_V4,
     KEY_V6,
     NARROW_BYTES,
     NARROW_LAYOUT,
+    PROTOCOL_OFFSET,
     REPLY_V4,
-    REVERSED,
     STATE_OFFSET,
     WIDE_BYTES,
     WIDE_LAYOUT,
@@ -86,51 +67,6 @@ def is_replicable(entry: ConntrackEntry) -> bool:
     if protocol in (33, 132) or entry.directional_zone:
         return False
     return entry.icmp_type == ICMP_ECHO_TYPES.get(protocol, 0)
-
-
-def entry_to_record(entry: ConntrackEntry, now_ms: int, grace_ms: int) -> tuple[bytes, bytes]:
-    """Encodes a conntrack entry, observed at `now_ms`, as a record key and value.
-
-    The record's deadline is `grace_ms` later than the entry's. If the entry has no TCP state, the value contains
-    `NO_STATE`, which `inherit_omitted_fields` replaces."""
-    (
-        source, destination, source_port, destination_port, reply_source, reply_destination, reply_source_port,
-        reply_destination_port, protocol, zone, status, timeout_s, mark, tcp_state, packets_original, bytes_original,
-        packets_reply, bytes_reply, _, _, extras, _,
-    ) = entry  # fmt: skip
-    if protocol in ICMP_ECHO_TYPES:
-        destination_port, reply_destination_port = source_port, reply_source_port
-    flags = status & STICKY_FLAGS | status >> 1 & _NAT_FLAGS | HAS_REPLY
-    is_narrow = len(source) == 4
-    key = KEY_V4 if is_narrow else KEY_V6
-    family = 4 if is_narrow else 6
-    if (source, source_port) <= (destination, destination_port):
-        packed_key = key.pack(zone, family, protocol, source, destination, source_port, destination_port)
-    else:
-        flags |= REVERSED
-        packed_key = key.pack(zone, family, protocol, destination, source, destination_port, source_port)
-    if extras and is_narrow:
-        is_narrow = False
-        flags |= REPLY_V4
-    value = (NARROW_LAYOUT if is_narrow else WIDE_LAYOUT).pack(
-        now_ms + 1000 * timeout_s + grace_ms,
-        now_ms,
-        mark,
-        flags,
-        tcp_state if protocol == 6 else 0,
-        0,
-        packets_original,
-        bytes_original,
-        packets_reply,
-        bytes_reply,
-        b"",
-        0,
-        reply_source,
-        reply_destination,
-        reply_source_port,
-        reply_destination_port,
-    )
-    return packed_key, append_variable_fields(value, b"", extras) if extras else value
 
 
 def inherit_omitted_fields(value: bytes, previous: bytes) -> bytes:
@@ -315,37 +251,6 @@ def make_end_record(value: bytes, now_ms: int) -> bytes:
     return 2 * now_ms.to_bytes(8) + value[16:]
 
 
-def record_to_entry(key: bytes, value: bytes, now_ms: int) -> ConntrackEntry | None:
-    """Decodes another gateway's record into a conntrack entry. Returns None if the record has expired or was not
-    written by a gateway."""
-    is_narrow = len(value) == NARROW_BYTES
-    (
-        deadline_ms, _, mark, flags, tcp_state, _, packets_original, bytes_original, packets_reply, bytes_reply, _, _,
-        reply_source, reply_destination, reply_source_port, reply_destination_port,
-    ) = (NARROW_LAYOUT if is_narrow else WIDE_LAYOUT).unpack_from(value)  # fmt: skip
-    remaining_ms = deadline_ms - now_ms
-    if remaining_ms < 1000 or not flags & HAS_REPLY:
-        return None
-    zone, _, protocol, original_source, original_destination, original_source_port, original_destination_port = (
-        KEY_V4 if len(key) == 16 else KEY_V6
-    ).unpack(key)
-    if flags & REVERSED:
-        original_source, original_destination = original_destination, original_source
-        original_source_port, original_destination_port = original_destination_port, original_source_port
-    if flags & REPLY_V4:
-        reply_source, reply_destination = reply_source[:4], reply_destination[:4]
-    if len(reply_source) != len(original_source):
-        return None
-    return tuple.__new__(ConntrackEntry, (  # several times faster than the constructor
-        original_source, original_destination, original_source_port, original_destination_port,
-        reply_source, reply_destination, reply_source_port, reply_destination_port, protocol, zone,
-        flags & STICKY_FLAGS | (flags & _NAT_FLAGS) << 1,
-        (remaining_ms if remaining_ms < _TIMEOUT_MS_MAX else _TIMEOUT_MS_MAX) // 1000, mark,
-        tcp_state, packets_original, bytes_original, packets_reply, bytes_reply, ICMP_ECHO_TYPES.get(protocol, 0), 0,
-        pack_extensions(read_extensions(value)) if len(value) > WIDE_BYTES else b"", False,
-    ))  # fmt: skip
-
-
 def get_batch_kind(key: bytes, value: bytes) -> BatchKind:
     """Returns the flow batch format (`BatchKind`) that can hold a record with this key and value."""
     if len(value) == NARROW_BYTES:
@@ -375,10 +280,6 @@ def encode_records(kind: BatchKind, records: Sequence[tuple[bytes, bytes]]) -> b
     if kind is BatchKind.VARIABLE:
         return build_variable_length_batch(records)
     return build_batch(kind, len(records), [part for record in records for part in record])
-
-
-_TIMEOUT_MS_MAX: Final = 1000 * (0x7FFF_FFFF // 1000)
-"""Longest timeout that the kernel accepts, because it stores timeouts in jiffies."""
 
 
 _TCP_STATE_ORDER: Final = (

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import filterfalse, islice, takewhile
 from typing import Final
 
-from rocinante.agents.conntrack.backend_field import strip_backend
+from rocinante.agents.conntrack.record_codec import strip_backend
 from rocinante.agents.conntrack.record_conversion import make_end_record
 from rocinante.flows import iter_pairs, validate_batch
 from rocinante.flows.extensions import read_cut_time_ms

@@ -6,11 +6,11 @@ any other, and only its first write waits. One that closes in that time is forgo
 
 from heapq import heappop, heappush
 
-from rocinante.agents.conntrack.entry import ASSURED, PROTOCOL_OFFSET, TCP
 from rocinante.agents.conntrack.flow import LocalFlow
+from rocinante.agents.conntrack.layout import ASSURED, TCP
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.record_conversion import STICKY_FLAGS_OFFSET
-from rocinante.flows.layout import STATE_OFFSET
+from rocinante.flows.layout import PROTOCOL_OFFSET, STATE_OFFSET
 from rocinante.flows.record import CLOSED_STATES
 
 

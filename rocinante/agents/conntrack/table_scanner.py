@@ -1,7 +1,7 @@
 """Schedules the scans of the conntrack table, and passes their entries to `LocalFlows`.
 
 A scan finds the changes for which the kernel sends no event, such as a timeout that a packet has extended. All but the
-first skip the closed connections (dump_decoder.py)."""
+first skip the closed connections."""
 
 from collections.abc import Callable
 from math import inf
@@ -9,11 +9,12 @@ from typing import Final
 
 from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.ctnetlink import ConntrackTableDumper, CtnetlinkClient
-from rocinante.agents.conntrack.entry import ASSURED, TIME_WAIT, ConntrackEntry
 from rocinante.agents.conntrack.flow_poller import FlowPoller
+from rocinante.agents.conntrack.layout import ASSURED, TIME_WAIT
 from rocinante.agents.conntrack.local_balancer import ScanObserver
 from rocinante.agents.conntrack.local_flows import LocalFlows
-from rocinante.agents.conntrack.record_conversion import STICKY_FLAGS_OFFSET, record_to_entry
+from rocinante.agents.conntrack.record_codec import record_to_entry
+from rocinante.agents.conntrack.record_conversion import STICKY_FLAGS_OFFSET
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.sysctl import KernelTimeouts
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
@@ -79,8 +80,7 @@ class TableScanner:
         may date from before a pause."""
         local_flows = self._local_flows
         cpu_start_s = self._cpu_time()
-        entries: list[ConntrackEntry] = []
-        self.dump.read(entries.append)
+        entries = self.dump.read()
         local_flows.traffic.is_input_delayed = is_delayed
         for entry in entries:
             local_flows.on_entry(entry, from_event=False, from_dump=True)

@@ -14,17 +14,12 @@ from rocinante.agents.conntrack.constants import (
     POLICY_CHECK_INTERVAL_S_MIN,
 )
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.entry import (
-    TCP,
-    UNKNOWN_TIMEOUTS,
-    ConntrackEntry,
-    ConntrackStatus,
-    default_timeout_index,
-)
+from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus, default_timeout_index
+from rocinante.agents.conntrack.entry_extensions import get_policy_timeout_s
 from rocinante.agents.conntrack.flow import LocalFlow
-from rocinante.agents.conntrack.record_conversion import record_to_entry
+from rocinante.agents.conntrack.layout import TCP
+from rocinante.agents.conntrack.record_codec import record_to_entry
 from rocinante.flows import TcpState
-from rocinante.flows.extensions import ExtensionKind, unpack_extensions
 from rocinante.flows.layout import WIDE_BYTES
 
 _CHECKS_PER_TIMEOUT: Final = 3
@@ -92,7 +87,7 @@ class TimeoutRefresher:
     def _track_entry(
         self, tracked: dict[tuple[object, ...], _TrackedEntry], entry: ConntrackEntry, expires_at_s: float | None = None
     ) -> None:
-        policy_s = int.from_bytes(unpack_extensions(entry.extras).get(ExtensionKind.TIMEOUT, b""))
+        policy_s = get_policy_timeout_s(entry.extras)
         key = _make_entry_key(entry)
         if policy_s and key not in tracked:
             tracked[key] = self._tracked.get(key) or _TrackedEntry(entry, policy_s, expires_at_s)

@@ -16,10 +16,12 @@ from operator import attrgetter
 from typing import Final
 
 from rocinante.agents.conntrack.constants import DEADLINE_TOLERANCE_MS, UNACKNOWLEDGED_TIMEOUT_S
-from rocinante.agents.conntrack.entry import ESTABLISHED, OFFLOAD, TCP, UNKNOWN_TIMEOUTS, ConntrackEntry
+from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry
 from rocinante.agents.conntrack.flow import NEVER, UNKNOWN_TIME, LocalFlow, shift_time
 from rocinante.agents.conntrack.flow_table import FlowTable
-from rocinante.agents.conntrack.record_conversion import NO_COUNTS, get_counters, record_to_entry, replace_counters
+from rocinante.agents.conntrack.layout import ESTABLISHED, OFFLOAD, TCP
+from rocinante.agents.conntrack.record_codec import record_to_entry
+from rocinante.agents.conntrack.record_conversion import NO_COUNTS, get_counters, replace_counters
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows.value import times_ms
 

@@ -15,8 +15,9 @@ from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts, DataPlaneError
-from rocinante.agents.conntrack.entry import SEEN_REPLY, TCP, ConntrackEntry
+from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.gateway import Gateway
+from rocinante.agents.conntrack.layout import SEEN_REPLY, TCP
 from rocinante.agents.conntrack.local_balancer import LocalBalancer, Route, ScanObserver, get_route
 from rocinante.agents.conntrack.omissions import Omission
 from rocinante.agents.conntrack.record_conversion import HALF_OPEN_STATES

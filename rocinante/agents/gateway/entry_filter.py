@@ -11,11 +11,12 @@ from contextlib import closing
 from typing import Final, NamedTuple
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
-from rocinante.agents.conntrack import netlink, netlink_requests
+from rocinante.agents.conntrack import netlink, request_encoder
 from rocinante.agents.conntrack.ctnetlink import open_netfilter_socket, read_queued
-from rocinante.agents.conntrack.dump_decoder import ClosedEntries, DumpDecoder
-from rocinante.agents.conntrack.entry import CT_DELETE, CT_GET, ConntrackEntry
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.layout import CT_DELETE, CT_GET
 from rocinante.agents.conntrack.local_balancer import get_route
+from rocinante.agents.conntrack.message_decoder import ClosedEntries, EntryDecoder
 from rocinante.agents.conntrack.netlink import encode_attribute, encode_nested
 from rocinante.agents.errors import AgentError
 from rocinante.agents.gateway import constants
@@ -52,13 +53,12 @@ class FilteredTable:
         self._socket = open_netfilter_socket()
         self.port: int = self._socket.getsockname()[0]
         """The netlink port ID in the events of this object's deletions."""
-        self._decoder = DumpDecoder()
 
     def list_entries(
         self, filters: Collection[EntryFilter], *, skips_closed: bool = False, closed: ClosedEntries | None = None
     ) -> Iterator[ConntrackEntry]:
-        """Returns every entry that matches one of the filters, and possibly others. `DumpDecoder.decode` describes the
-        other arguments."""
+        """Returns every entry that matches one of the filters, and possibly others. `EntryDecoder.decode_dump`
+        describes the other arguments."""
         return self._decode(self._dump(filters), skips_closed=skips_closed, closed=closed)
 
     def delete_matching(self, filters: Collection[EntryFilter]) -> list[ConntrackEntry]:
@@ -79,7 +79,7 @@ class FilteredTable:
 
     def delete(self, entries: Sequence[ConntrackEntry]) -> None:
         # Encoding everything first keeps it from competing with the agent's handling of the events.
-        requests = [netlink_requests.DELETE(entry, 0) for entry in entries]
+        requests = [request_encoder.encode_delete(entry) for entry in entries]
         for start in range(0, len(requests), constants.DELETIONS_PER_SEND):
             errors = self._send(b"".join(requests[start : start + constants.DELETIONS_PER_SEND]))
             for error in errors - {errno.ENOENT}:  # only entries that have expired since the dump
@@ -115,9 +115,12 @@ class FilteredTable:
     def _decode(
         self, datagrams: Iterable[bytes], *, skips_closed: bool = False, closed: ClosedEntries | None = None
     ) -> Iterator[ConntrackEntry]:
+        decoder = EntryDecoder()
         try:
             for datagram in datagrams:
-                yield from self._decoder.decode(datagram, _check_interruption, skips_closed=skips_closed, closed=closed)
+                entries: list[ConntrackEntry] = []
+                decoder.decode_dump(datagram, entries, _check_interruption, skips_closed, closed)
+                yield from entries
         except netlink.MalformedMessage as error:
             raise DataPlaneError(f"cannot read the conntrack table: {error}") from None
 

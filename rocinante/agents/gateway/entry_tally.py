@@ -7,10 +7,11 @@ from math import inf
 from operator import attrgetter
 from typing import Final
 
-from rocinante.agents.conntrack.dump_decoder import ClosedEntries
-from rocinante.agents.conntrack.entry import OFFLOAD, PROBE_ZONE, TCP, ConntrackEntry, ConntrackStatus
+from rocinante.agents.conntrack.entry import PROBE_ZONE, ConntrackEntry, ConntrackStatus
 from rocinante.agents.conntrack.idle_time import IdleTime
+from rocinante.agents.conntrack.layout import OFFLOAD, TCP
 from rocinante.agents.conntrack.local_balancer import Route, get_route
+from rocinante.agents.conntrack.message_decoder import ClosedEntries
 from rocinante.agents.gateway.constants import CARRIED_SAMPLE_SIZE
 from rocinante.agents.gateway.entry_filter import EntryFilter
 from rocinante.flows.record import CLOSED_STATES

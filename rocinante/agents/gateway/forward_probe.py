@@ -18,7 +18,8 @@ from math import inf
 from typing import Final, Protocol
 
 from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding, Outcome, get_ip_version
-from rocinante.agents.conntrack.entry import DST_NAT, SEEN_REPLY, ConntrackEntry
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.layout import DST_NAT, SEEN_REPLY
 from rocinante.agents.gateway import constants
 from rocinante.agents.gateway.entry_filter import EntryFilter, make_filter
 from rocinante.backends.flow_planner import Plan

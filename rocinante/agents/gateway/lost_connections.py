@@ -23,8 +23,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from rocinante.agents.conntrack.constants import UNACKNOWLEDGED_TIMEOUT_S
-from rocinante.agents.conntrack.entry import ESTABLISHED, SEEN_REPLY, TCP, ConntrackEntry
+from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.gateway import Gateway
+from rocinante.agents.conntrack.layout import ESTABLISHED, SEEN_REPLY, TCP
 from rocinante.agents.gateway.buckets import rank_backends
 from rocinante.agents.gateway.client_hash import find_bucket
 from rocinante.agents.gateway.constants import STALL_RETENTION_S

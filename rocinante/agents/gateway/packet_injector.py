@@ -23,7 +23,8 @@ from typing import Final
 from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.entry import ASSURED, ESTABLISHED, PROBE_ZONE, SEEN_REPLY, ConntrackEntry
+from rocinante.agents.conntrack.entry import PROBE_ZONE, ConntrackEntry
+from rocinante.agents.conntrack.layout import ASSURED, ESTABLISHED, SEEN_REPLY
 from rocinante.agents.gateway import constants
 from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable
 from rocinante.agents.gateway.forward_probe import PacketKind

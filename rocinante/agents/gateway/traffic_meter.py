@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
-from rocinante.agents.conntrack.entry import OFFLOAD
+from rocinante.agents.conntrack.layout import OFFLOAD
 from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable, make_filter
 from rocinante.agents.gateway.meter_rules import DELETION, EVENT_SETS, HEADERS, TABLE_NAME, render_hold, render_meter
 from rocinante.agents.gateway.nftables import NftablesTable

@@ -10,8 +10,9 @@ import math
 from collections.abc import Iterable, Set
 from dataclasses import dataclass
 
-from rocinante.agents.conntrack.entry import SEEN_REPLY, TCP, ConntrackEntry
+from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.gateway import Gateway
+from rocinante.agents.conntrack.layout import SEEN_REPLY, TCP
 from rocinante.agents.gateway import constants
 from rocinante.flows import TcpState
 

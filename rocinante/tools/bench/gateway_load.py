@@ -21,7 +21,7 @@ from typing import Final
 from rocinante.agents.conntrack.constants import REQUESTS_PER_SEND
 from rocinante.agents.conntrack.ctnetlink import ConntrackEventReader, CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
-from rocinante.agents.conntrack.netlink_requests import encode_create, encode_update
+from rocinante.agents.conntrack.request_encoder import encode_create, encode_update
 from rocinante.flows import TcpState
 
 _SERVER_ADDRESS: Final = bytes((10, 2, 0, 9))

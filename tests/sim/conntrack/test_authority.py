@@ -7,7 +7,7 @@ import pytest
 
 from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, WATCH_LAG_S_MAX
 from rocinante.agents.conntrack.local_balancer import LocalBalancer
-from rocinante.agents.conntrack.record_conversion import record_to_entry
+from rocinante.agents.conntrack.record_codec import record_to_entry
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.client import EventKind

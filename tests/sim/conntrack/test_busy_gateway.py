@@ -7,7 +7,7 @@ import pytest
 from rocinante.agents.conntrack import constants
 from rocinante.agents.conntrack.ctnetlink import ConntrackTableDumper
 from rocinante.agents.conntrack.flood import FLOODED
-from rocinante.agents.conntrack.record_conversion import entry_to_record
+from rocinante.agents.conntrack.record_codec import entry_to_record
 from rocinante.flows import TcpState
 from rocinante.flows.layout import STATE_OFFSET
 
@@ -301,7 +301,7 @@ def test_scan_that_an_event_has_overtaken_does_not_reopen_a_connection(is_shared
         pair.wait(0.1)
     gateway._local_flows.start_scan()
     (dump := ConntrackTableDumper(pair.active.netlink.open)).start()
-    dump.read(prepared.append)
+    prepared += dump.read()
     pair.close(flow)
     pair.wait(0.1)
     gateway._local_flows.on_entry(*prepared, from_event=False, from_dump=True)

@@ -26,7 +26,7 @@ def dump_table(netlink: NetlinkSubsystem) -> list[ConntrackEntry]:
     dump, entries = ConntrackTableDumper(netlink.open), list[ConntrackEntry]()
     dump.start()
     while dump.running:
-        dump.read(entries.append)
+        entries += dump.read()
     return entries
 
 
@@ -91,7 +91,7 @@ def test_offloaded_tcp_entry_counts_as_established() -> None:
     default_timeouts_s = [432_000] * 512
     dump, entries = ConntrackTableDumper(netlink.open, default_timeouts_s), list[ConntrackEntry]()
     dump.start()
-    dump.read(entries.append)
+    entries += dump.read()
     assert [(each.timeout_s, each.tcp_state) for each in entries] == [(432_000, ENTRY.tcp_state)]
     assert dump_table(netlink)[0].timeout_s == 86_400, (
         "expected the fallback timeout when the kernel's defaults are unknown"
@@ -108,7 +108,7 @@ def test_offloaded_udp_timeout_depends_on_seen_reply(status: int, timeout_s: int
         each.offloaded_until_s = 30.0
     dump, entries = ConntrackTableDumper(netlink.open, default_timeouts(KernelSettings())), list[ConntrackEntry]()
     dump.start()
-    dump.read(entries.append)
+    entries += dump.read()
     assert [(each.timeout_s, bool(each.status & ConntrackStatus.ASSURED), each.extras) for each in entries] == [
         (timeout_s, bool(status), b"")
     ]

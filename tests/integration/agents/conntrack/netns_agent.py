@@ -27,7 +27,7 @@ from rocinante.agents.conntrack.ctnetlink import ConntrackEventReader, Conntrack
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.orphans import Orphans
 from rocinante.agents.conntrack.packet_hold import NetfilterQueue
-from rocinante.agents.conntrack.record_conversion import entry_to_record, record_to_entry
+from rocinante.agents.conntrack.record_codec import entry_to_record, record_to_entry
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.sysctl import check_sysctls
@@ -109,7 +109,7 @@ def dump_table() -> list[ConntrackEntry]:
     dump = ConntrackTableDumper()
     dump.start()
     while dump.running:
-        dump.read(entries.append)
+        entries += dump.read()
     dump.close()
     return [item for item in entries if item.source[:1] != b"\x7f"]
 

@@ -11,8 +11,8 @@ import pytest
 from rocinante.agents.conntrack.ctnetlink import ConntrackTableDumper, CtnetlinkClient
 from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry, default_timeout_index
 from rocinante.agents.conntrack.flow import LocalFlow
-from rocinante.agents.conntrack.netlink_requests import encode_create
-from rocinante.agents.conntrack.record_conversion import entry_to_record
+from rocinante.agents.conntrack.record_codec import entry_to_record
+from rocinante.agents.conntrack.request_encoder import encode_create
 from rocinante.agents.conntrack.sysctl import check_sysctls, read_default_timeouts
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
 from rocinante.flows.extensions import ExtensionKind, pack_extensions, unpack_extensions
@@ -26,7 +26,7 @@ def dump_table(default_timeouts_s: list[int] | None = None) -> list[ConntrackEnt
     dump = ConntrackTableDumper(default_timeouts_s=default_timeouts_s or UNKNOWN_TIMEOUTS)
     dump.start()
     while dump.running:
-        dump.read(entries.append)
+        entries += dump.read()
     dump.close()
     return [item for item in entries if item.source[:1] != b"\x7f"]
 

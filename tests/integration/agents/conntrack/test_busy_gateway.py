@@ -8,8 +8,8 @@ import pytest
 
 from rocinante.agents.conntrack.constants import EVENT_BUFFER_SHARE_BYTES, EVENTS_BUFFER_BYTES
 from rocinante.agents.conntrack.ctnetlink import ConntrackEventReader, ConntrackTableDumper, CtnetlinkClient
-from rocinante.agents.conntrack.dump_decoder import ClosedEntries
-from rocinante.agents.conntrack.netlink_requests import encode_update
+from rocinante.agents.conntrack.message_decoder import ClosedEntries
+from rocinante.agents.conntrack.request_encoder import encode_update
 from rocinante.agents.control_client import send_control_request
 from rocinante.cli.main import run
 from rocinante.flows import TcpState
@@ -99,7 +99,7 @@ def test_dump_skips_and_counts_the_closed_entries_of_the_kernel(pair):
         assert not table.create(entries)
         dump.start(skips_closed=True, closed=closed)
         while dump.running:
-            dump.read(found.append)
+            found += dump.read()
     assert dump.is_complete
     found_states = [entry.tcp_state for entry in found if entry.source_port >= entries[0].source_port > 0]
     skipped = sum(count for (source, *_), count in closed.items() if source == entries[0].reply_source)

@@ -7,7 +7,8 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from rocinante.agents.balancer.data_plane import DataPlaneError
-from rocinante.agents.conntrack.entry import OFFLOAD, ConntrackEntry
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.layout import OFFLOAD
 from rocinante.agents.gateway.entry_filter import FilteredTable
 from rocinante.agents.gateway.meter_rules import TABLE_NAME
 from rocinante.agents.gateway.nftables import NftablesTable

@@ -13,7 +13,8 @@ from socket import SO_PRIORITY
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
-from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.layout import NO_STATE
 from rocinante.agents.gateway.buckets import BUCKETS, assign_buckets
 from rocinante.agents.gateway.constants import RETURN_PORTS, STALL_SAMPLE_S
 from rocinante.agents.gateway.entry_filter import EntryFilter

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from rocinante.agents.conntrack.record_conversion import record_to_entry
+from rocinante.agents.conntrack.record_codec import record_to_entry
 from rocinante.agents.gateway.constants import STALL_SAMPLE_S
 from rocinante.backends.records import digest_intents
 from rocinante.flows.extensions import read_cut_time_ms

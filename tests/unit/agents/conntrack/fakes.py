@@ -6,12 +6,14 @@ from collections.abc import Callable, Sequence
 from typing import cast
 
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
+from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.installer import FlowInstaller
+from rocinante.agents.conntrack.layout import NO_STATE
 from rocinante.agents.conntrack.local_balancer import LocalBalancer, get_route
 from rocinante.agents.conntrack.local_flows import LocalFlows
-from rocinante.agents.conntrack.record_conversion import encode_records, entry_to_record, get_batch_kind
+from rocinante.agents.conntrack.record_codec import entry_to_record
+from rocinante.agents.conntrack.record_conversion import encode_records, get_batch_kind
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rocinante.agents.conntrack.backend_field import add_backend, strip_backend
 from rocinante.agents.conntrack.entry import ICMP_ECHO_TYPES, ConntrackStatus
-from rocinante.agents.conntrack.record_conversion import entry_to_record, make_end_record, record_to_entry
+from rocinante.agents.conntrack.record_codec import add_backend, entry_to_record, record_to_entry, strip_backend
+from rocinante.agents.conntrack.record_conversion import make_end_record
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import Backend, TcpState, decode_batch, encode_batch, parse_address, unpack_record
 from rocinante.flows.extensions import ExtensionKind, build_cut_batch, pack_extensions
@@ -16,6 +16,8 @@ from rocinante.flows.layout import NARROW_BYTES, WIDE_BYTES
 from rocinante.flows.value import pack_value
 from tests.support.conntrack_entries import IPV6_ADDRESSES, NOW, STATUS_ASSURED, entries, entry
 from tests.unit.agents.conntrack.fakes import FakeGateway
+
+pytestmark = pytest.mark.kernel
 
 HELPER = pack_extensions({ExtensionKind.HELPER: b"ftp"})
 DNAT = entry(reply_source=parse_address("10.0.0.5", ""), reply_source_port=8443, status=STATUS_ASSURED | 0x30)

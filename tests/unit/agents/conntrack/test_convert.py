@@ -6,18 +6,17 @@ import pytest
 
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.flow import LocalFlow
+from rocinante.agents.conntrack.record_codec import entry_to_record, record_to_entry
 from rocinante.agents.conntrack.record_conversion import (
     add_base_counters,
     encode_batches,
     encode_records,
-    entry_to_record,
     get_batch_kind,
     get_counters,
     has_same_forwarding,
     inherit_extension_fields,
     inherit_omitted_fields,
     merge_remote_record,
-    record_to_entry,
     replace_extension_fields,
     state_differs,
 )
@@ -25,6 +24,8 @@ from rocinante.flows import BatchKind, FlowRecord, FlowTuple, decode_batch, enco
 from rocinante.flows.extensions import ExtensionKind, pack_extensions, read_extensions, unpack_extensions
 from rocinante.flows.value import times_ms
 from tests.support.conntrack_entries import IPV6_ADDRESSES, NOW, entry
+
+pytestmark = pytest.mark.kernel
 
 SEQ_ADJUST_EXTRAS = pack_extensions({ExtensionKind.SEQ_ADJUST: bytes(12) + b"\0\0\0\x01\0\0\0\x02\0\0\0\x03"})
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from rocinante.agents.conntrack.entry import NO_STATE
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY
+from rocinante.agents.conntrack.layout import NO_STATE
 from rocinante.agents.conntrack.record_conversion import get_counters
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import TcpState

@@ -7,7 +7,8 @@ import pytest
 from rocinante.agents.conntrack.constants import HELPER_CHECK_BATCH_SIZE, HELPER_CHECK_INTERVAL_S
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.helper_monitor import HelperMonitor
-from rocinante.agents.conntrack.record_conversion import entry_to_record, has_newer_seqadj
+from rocinante.agents.conntrack.record_codec import entry_to_record
+from rocinante.agents.conntrack.record_conversion import has_newer_seqadj
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, pack_extensions

@@ -2,8 +2,8 @@
 
 import pytest
 
-from rocinante.agents.conntrack.entry import OFFLOAD
 from rocinante.agents.conntrack.idle_time import IdleTime, measure_idle_time
+from rocinante.agents.conntrack.layout import OFFLOAD
 from rocinante.flows import TcpState
 from tests.unit.agents.conntrack.fakes import TCP, create_gateway, make_record
 

@@ -9,9 +9,10 @@ import pytest
 
 from rocinante.agents.conntrack import installer
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
+from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.installer import FlowInstaller
-from rocinante.agents.conntrack.record_conversion import entry_to_record
+from rocinante.agents.conntrack.layout import NO_STATE
+from rocinante.agents.conntrack.record_codec import entry_to_record
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import unpack_record
 from tests.support.conntrack_entries import NOW, entry

@@ -9,13 +9,12 @@ from rocinante.agents.conntrack import netlink
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.netlink import ATTRIBUTE, align_length
-from rocinante.agents.conntrack.netlink_requests import (
-    DELETE,
-    DELETE_BY_REPLY,
-    FIND,
-    SET_LIBERAL,
-    SET_TIMEOUT,
+from rocinante.agents.conntrack.request_encoder import (
     encode_create,
+    encode_delete,
+    encode_lookup,
+    encode_set_liberal,
+    encode_set_timeout,
     encode_update,
 )
 from rocinante.agents.conntrack.sysctl import ConntrackWarningReporter
@@ -82,8 +81,8 @@ def install_warnings(source: ConntrackEntry, kernel: KernelWithoutFeature) -> li
 @pytest.mark.parametrize("zone", [0, 7])
 def test_requests_omit_zone_attribute_for_zone_0(zone: int) -> None:
     source = entry(zone=zone)
-    requests = [encode_create(source, 0), encode_update(source, 0), DELETE(source, 0), DELETE_BY_REPLY(source, 0)]
-    requests += [FIND(source, 0), SET_LIBERAL(source, 0), SET_TIMEOUT(source, 0, 5)]
+    requests = [encode_create(source, 0), encode_update(source, 0), encode_delete(source), encode_delete(source, True)]
+    requests += [encode_lookup(source), encode_set_liberal(source), encode_set_timeout(source, 5)]
     assert [ZONE in attribute_types(request) for request in requests] == [bool(zone)] * len(requests)
 
 

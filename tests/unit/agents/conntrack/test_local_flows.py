@@ -5,8 +5,10 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 
-from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
-from rocinante.agents.conntrack.record_conversion import entry_to_record, is_replicable, record_to_entry
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.layout import NO_STATE
+from rocinante.agents.conntrack.record_codec import entry_to_record, record_to_entry
+from rocinante.agents.conntrack.record_conversion import is_replicable
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import (

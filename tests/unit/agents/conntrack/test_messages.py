@@ -10,11 +10,21 @@ from hypothesis import strategies as st
 
 from rocinante.agents.conntrack import addresses, netlink
 from rocinante.agents.conntrack.ctnetlink import ConntrackTableDumper
-from rocinante.agents.conntrack.entry import CT_NEW, ConntrackEntry, EntryDecoder
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.layout import CT_NEW
+from rocinante.agents.conntrack.message_decoder import EntryDecoder
 from rocinante.agents.conntrack.netlink import MalformedMessage
-from rocinante.agents.conntrack.netlink_requests import DELETE, FIND, SET_LIBERAL, encode_create, encode_update
+from rocinante.agents.conntrack.request_encoder import (
+    encode_create,
+    encode_delete,
+    encode_lookup,
+    encode_set_liberal,
+    encode_update,
+)
 from rocinante.flows import parse_address
 from tests.support.conntrack_entries import entries
+
+pytestmark = pytest.mark.kernel
 
 NEW_EVENT = bytes.fromhex(
     "e80000000001000600000000b34e000002000000340001801400018008000100c633640708000200cb0071091c00028005000100060000000600"
@@ -53,7 +63,7 @@ def test_datagram_splits_into_several_messages() -> None:
 
 @given(st.lists(entries(), min_size=1, max_size=8))
 def test_encoded_requests_round_trip(samples: list[ConntrackEntry]) -> None:
-    """A layout cached from one message must not be applied to a message with a different layout."""
+    """A field of one message must not appear in the next."""
     decoder = EntryDecoder()
     for entry in samples * 2:
         (header,) = netlink.split_messages(encode_create(entry, 7))
@@ -62,7 +72,11 @@ def test_encoded_requests_round_trip(samples: list[ConntrackEntry]) -> None:
         changed = decoder.decode(encode_update(entry, 7))
         assert changed[:4] == entry[:4]
         assert (changed.status, changed.timeout_s, changed.mark, changed.tcp_state) == entry[10:14]
-        for request in (DELETE(entry, 7), FIND(entry, 0), *([SET_LIBERAL(entry, 7)] if entry.protocol == 6 else [])):
+        for request in (
+            encode_delete(entry),
+            encode_lookup(entry, 0),
+            *([encode_set_liberal(entry)] if entry.protocol == 6 else []),
+        ):
             assert decoder.decode(request)[:4] == entry[:4]
 
 
@@ -141,7 +155,7 @@ def test_dump_reports_whether_complete(responses: list[bytes | OSError], is_comp
     dump, received = ConntrackTableDumper(FakeSocket(*responses)), list[ConntrackEntry]()
     dump.start()
     while dump.running:
-        dump.read(received.append)
+        received += dump.read()
     assert dump.is_complete is is_complete
     assert len(received) == sum(response == NEW_EVENT for response in responses)
 

@@ -8,8 +8,9 @@ import pytest
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
+from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.installer import FlowInstaller
+from rocinante.agents.conntrack.layout import NO_STATE
 from rocinante.agents.conntrack.replication_scope import ReplicationScope, VirtualAddressTracker
 from rocinante.agents.constants import PROBE_INTERVAL_S, PROBE_TIMEOUT_S
 from rocinante.agents.probe import ClusterProbe

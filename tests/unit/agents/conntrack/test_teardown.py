@@ -3,9 +3,10 @@ react."""
 
 import pytest
 
-from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.layout import NO_STATE
 from rocinante.agents.conntrack.local_flows import LocalFlows
-from rocinante.agents.conntrack.record_conversion import entry_to_record
+from rocinante.agents.conntrack.record_codec import entry_to_record
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import FlowFlag, TcpState, unpack_record

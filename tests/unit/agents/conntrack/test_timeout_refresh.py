@@ -4,13 +4,8 @@ from collections.abc import Sequence
 from typing import cast
 
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
-from rocinante.agents.conntrack.entry import (
-    NO_STATE,
-    UNKNOWN_TIMEOUTS,
-    ConntrackEntry,
-    ConntrackStatus,
-    default_timeout_index,
-)
+from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry, ConntrackStatus, default_timeout_index
+from rocinante.agents.conntrack.layout import NO_STATE
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
 from rocinante.flows.extensions import ExtensionKind, pack_extensions
 from tests.support.conntrack_entries import entry

@@ -3,8 +3,10 @@ reach the cluster. The flow must keep the information of both."""
 
 import pytest
 
-from rocinante.agents.conntrack.entry import NO_STATE, ConntrackEntry
-from rocinante.agents.conntrack.record_conversion import entry_to_record, has_newer_seqadj, is_earlier_connection_stage
+from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.layout import NO_STATE
+from rocinante.agents.conntrack.record_codec import entry_to_record
+from rocinante.agents.conntrack.record_conversion import has_newer_seqadj, is_earlier_connection_stage
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, pack_extensions, unpack_extensions

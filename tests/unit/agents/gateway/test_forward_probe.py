@@ -5,7 +5,8 @@ from collections import Counter
 import pytest
 
 from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding
-from rocinante.agents.conntrack.entry import DST_NAT, PROBE_ZONE, SEEN_REPLY, TCP, ConntrackEntry
+from rocinante.agents.conntrack.entry import PROBE_ZONE, ConntrackEntry
+from rocinante.agents.conntrack.layout import DST_NAT, SEEN_REPLY, TCP
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.gateway.constants import FORWARD_PROBE_INTERVAL_S
 from rocinante.agents.gateway.entry_filter import EntryFilter

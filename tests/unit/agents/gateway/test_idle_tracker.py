@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from rocinante.agents.conntrack.entry import OFFLOAD
 from rocinante.agents.conntrack.idle_time import IdleTime
+from rocinante.agents.conntrack.layout import OFFLOAD
 from rocinante.agents.gateway import data_plane
 from tests.unit.agents.gateway.fakes import DEAD_PLAN, FIRST, FakeKernel, flow
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from rocinante.agents.conntrack.entry import SEEN_REPLY
+from rocinante.agents.conntrack.layout import SEEN_REPLY
 from rocinante.agents.gateway.buckets import BUCKETS, assign_buckets, rank_backends
 from rocinante.agents.gateway.client_hash import find_bucket
 from rocinante.agents.gateway.lost_connections import GUESSES_PER_ROUND_MAX, ConnectionRecovery

@@ -4,11 +4,13 @@ from random import Random
 
 import pytest
 
-from rocinante.agents.conntrack.obsolete_events import drop_obsolete_events as drop
+from rocinante.agents.conntrack.message_decoder import EntryDecoder
 from tests.sim.conntrack.kernel.messages import encode_event
-from tests.sim.conntrack.kernel.packet import TCP
-from tests.sim.conntrack.kernel.table import SEQ_ADJUST, ConntrackEvent, KernelEntry
+from tests.sim.conntrack.kernel.packet import TCP, UDP
+from tests.sim.conntrack.kernel.table import SEEN_REPLY, SEQ_ADJUST, ConntrackEvent, KernelEntry, SeqAdjustment
 from tests.sim.conntrack.kernel.tcp_state import TcpTrackingState
+
+pytestmark = pytest.mark.kernel
 
 CLIENT, SERVER = bytes((8, 0, 3, 0)), bytes((192, 0, 2, 1))
 """The client's address looks like the header of the status."""
@@ -20,6 +22,20 @@ def event(state, kind=STATE, *, entry_id=1, port=4000, **fields):
     return encode_event(kind, KernelEntry(entry_id, *tuples, deadline_s=9, tcp=TcpTrackingState(state), **fields), 0, 0)
 
 
+def drop(events):
+    """Returns the events that remain."""
+    decoder = EntryDecoder()
+    by_entry = {decoder.decode(item): item for item in events if item[4] != 2}
+    return [by_entry.get(item, item) for item in decoder.decode_events(events)]
+
+
+def test_last_change_of_a_udp_flow_remains():
+    tuples = (UDP, CLIENT, SERVER, 4000, 53), (UDP, SERVER, CLIENT, 53, 4000)
+    first = encode_event(ConntrackEvent.NEW, KernelEntry(1, *tuples, deadline_s=9), 0, 0)
+    second = encode_event(ConntrackEvent.STATUS, KernelEntry(1, *tuples, SEEN_REPLY, deadline_s=9), 0, 0)
+    assert drop([first, second]) == [second]
+
+
 def test_last_state_of_each_entry_remains():
     other = event(3, port=4001)
     assert drop([event(1, STATE | ConntrackEvent.NEW), other, event(2), event(7, mark=5)]) == [event(7, mark=5), other]
@@ -29,7 +45,7 @@ def test_last_state_of_each_entry_remains():
     "between",
     [
         event(3, ConntrackEvent.MARK),
-        event(3, STATE | ConntrackEvent.SEQADJ, status=SEQ_ADJUST),
+        event(3, STATE | ConntrackEvent.SEQADJ, status=SEQ_ADJUST, seq_adjustments=(SeqAdjustment(1, 2, 3),) * 2),
         event(3, ConntrackEvent.DESTROY),
     ],
     ids=["mark", "sequence adjustment", "destroy"],
@@ -52,4 +68,4 @@ def test_damaged_events_raise_no_error():
         for item in random.sample(events, 3):
             item[random.randrange(len(item))] = random.randrange(256)
         del events[0][random.randrange(len(events[0])) :]
-        assert 0 < len(drop(list(map(bytes, events)))) <= len(events)
+        assert 0 < len(EntryDecoder().decode_events(list(map(bytes, events)))) <= len(events)

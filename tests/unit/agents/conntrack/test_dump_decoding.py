@@ -1,18 +1,19 @@
 """Tests that skipping the closed entries of a dump loses nothing else."""
 
-from collections import Counter
 from random import Random
 
 import pytest
 
-from rocinante.agents.conntrack.dump_decoder import DumpDecoder
 from rocinante.agents.conntrack.entry import ConntrackStatus
+from rocinante.agents.conntrack.message_decoder import EntryDecoder
 from rocinante.agents.gateway.entry_filter import EntryFilter
 from rocinante.agents.gateway.entry_tally import EntryTally
 from tests.sim.conntrack.kernel.messages import NetlinkHeader, encode_entry
 from tests.sim.conntrack.kernel.packet import TCP, UDP
 from tests.sim.conntrack.kernel.table import KernelEntry
 from tests.sim.conntrack.kernel.tcp_state import CLOSE, ESTABLISHED, TIME_WAIT, TcpTrackingState
+
+pytestmark = pytest.mark.kernel
 
 SERVICES = bytes((192, 0, 2, 1)), bytes(range(16))
 
@@ -41,7 +42,9 @@ def count(datagram, *, skips_closed):
     tally = EntryTally(
         [EntryFilter(kind, item, 80) for item in SERVICES for kind in (TCP, UDP)], set(), id, counts_ports=True
     )
-    entries = list(DumpDecoder().decode(datagram, pytest.fail, skips_closed=skips_closed, closed=tally.closed))
+    entries = []
+    skipped = EntryDecoder().decode_dump(datagram, entries, pytest.fail, skips_closed, tally.closed)
+    assert skipped == tally.closed.total() == 400 - len(entries)
     tally.add(entries)
     return entries, tally
 
@@ -54,6 +57,6 @@ def test_skipping_gives_the_same_open_entries_and_ports(counters):
     assert [item for item in entries if item.tcp_state != TIME_WAIT] == [
         item for item in all_entries if item.tcp_state != TIME_WAIT
     ]
-    assert Counter(item.tcp_state for item in entries)[TIME_WAIT] <= 8, "two of each layout"
+    assert TIME_WAIT not in {item.tcp_state for item in entries}
     assert tally.totals == expected.totals
     assert tally.count_ports() == expected.count_ports() != {}
