@@ -12,6 +12,7 @@ is therefore loaded only when its writer has finished:
 For example, a program truncates a file at 0 s, writes half of it, and closes it at 60 s. The agent keeps its previous
 configuration, reports a problem from 5 s on, and loads the file at 62 s."""
 
+import asyncio
 import threading
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -50,6 +51,15 @@ class ConfigWatcher:
     def request_reload(self) -> None:
         """Requests a reload, even if the files appear unchanged. Safe in a signal handler."""
         self._is_requested = True
+
+    @property
+    def has_change(self) -> bool:
+        """Whether `should_load` has seen a change that must still settle."""
+        return self._changed_since_s is not None
+
+    async def wait_for_event(self) -> None:
+        """Returns when a file may have been written. Only `should_load` finds the changes that cause no event."""
+        await (self._monitor.wait_for_event() if self._monitor else asyncio.Event().wait())
 
     def should_load(self, now_s: float) -> bool:
         """Returns whether to load the files now. Call it periodically, and `is_load_valid` after each load."""

@@ -5,6 +5,7 @@ one on the file also sees writes through a bind mount or another hard link, and 
 
 Nothing is known about writes before a watch began, or by another host on a network file system."""
 
+import asyncio
 import logging
 import os
 from collections.abc import Iterable
@@ -15,6 +16,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from inotify_simple import INotify, flags
+
+from rocinante.agents.wakeup import wait_until_readable
 
 log = logging.getLogger(__name__)
 _FILE_EVENTS: Final = flags.MODIFY | flags.CLOSE_WRITE
@@ -60,6 +63,10 @@ class WriteMonitor:
         for watch in previous - current:
             with suppress(OSError):  # the kernel has removed the watch of a deleted file
                 self._inotify.rm_watch(watch)
+
+    async def wait_for_event(self) -> None:
+        """Returns when `read_events` has something to read, which is never without inotify."""
+        await (wait_until_readable(self._inotify.fileno()) if self._inotify else asyncio.Event().wait())
 
     def read_events(self) -> None:
         """Reads the events since the previous call, for `get_last_write` and `is_open`. Never blocks."""

@@ -55,10 +55,15 @@ class ConnectionCounter:
         count = self.get_count(backend)
         return entry._replace(connections=count, owners=self.describe_owners(backend) if count else "")
 
+    @property
+    def first_scan_due_s(self) -> float:
+        """The time from which a scan gives a backend its first count, or infinity."""
+        uncounted = (count.watched_s for count in self._counts.values() if count.reported is None)
+        return math.inf if self.problem else min(uncounted, default=math.inf) + constants.CONNECTION_SETTLE_S
+
     def awaits_first_scan(self, now_s: float) -> bool:
         """Returns whether a scan would now give a backend its first count."""
-        uncounted = (count for count in self._counts.values() if count.reported is None)
-        return not self.problem and any(now_s >= item.watched_s + constants.CONNECTION_SETTLE_S for item in uncounted)
+        return now_s >= self.first_scan_due_s
 
     def record_scan(
         self, found: Mapping[Backend, Collection[int]], started_s: float, used: Container[Backend] = ()

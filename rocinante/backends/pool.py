@@ -150,6 +150,19 @@ class BackendPool:
         """Returns the backends that are not guests."""
         return [record for record in self._records.values() if not record.is_guest]
 
+    @property
+    def is_steady(self) -> bool:
+        """Whether all backends are listed, healthy and in service, so that neither time nor a passed check has any
+        effect on the plan or the report."""
+        if self.states or self.verdicts or self._awaited_until_s:
+            return False
+        return all(
+            record.membership is Membership.LISTED
+            and record.health is Health.UP
+            and not (record.is_flapping or record.is_newly_enabled or record.drains_itself)
+            for record in self._records.values()
+        )
+
     # --- stored sessions
 
     def admit_request(self, backend: Backend) -> bool:

@@ -32,7 +32,7 @@ class DataPlane(Protocol):
         """Replaces all rules, atomically if possible, and returns when new flows follow them. It moves no flow."""
 
     def is_intact(self) -> bool:
-        """Returns whether the last applied plan is still in effect. It is called twice a second."""
+        """Returns whether the last applied plan is still in effect. It is called at most twice a second."""
 
     def count_connections(self, plan: Plan) -> ConnectionCounts:
         """Counts the open connections on the `counted_frontends`, including those to backends that the plan lacks.

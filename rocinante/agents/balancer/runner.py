@@ -1,10 +1,20 @@
 """Runs the services of a kernel balancer on the thread `balancer`, so that neither they nor the data plane can delay
-the agent's replication."""
+the agent's replication.
+
+Three tasks sleep until they are woken, so that an idle balancer is idle:
+
+| Task | Woken by |
+| --- | --- |
+| `_keep_deciding` | a change of a service or of the host's facts; an operation of the data plane |
+| `_synchronize` | a new plan; a change of the rules; its next deadline; each decision |
+| `_maintain_services` | a write to the file; each decision |
+
+Decisions repeat every `TICK_S` only while the passage of time can change them, as during a move or a fault."""
 
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -24,12 +34,13 @@ from rocinante.agents.balancer.metrics import BalancingMetrics
 from rocinante.agents.balancer.reachability import ReachabilityMonitor
 from rocinante.agents.balancer.readiness import decide_readiness
 from rocinante.agents.balancer.service_rules import ServiceRules
-from rocinante.agents.balancer.serving import UNKNOWN
+from rocinante.agents.balancer.serving import PASSED, UNKNOWN
 from rocinante.agents.balancer.synchronizer import NOT_COUNTED, BalancedService, DataPlaneSynchronizer
 from rocinante.agents.balancer.traffic_meter import TrafficMeter
 from rocinante.agents.services import constants as service_constants
 from rocinante.agents.services.service_file import ServiceFile
 from rocinante.agents.services.service_runtime import RuntimeOptions, Service, ServiceRuntime
+from rocinante.agents.wakeup import Wakeup
 from rocinante.backends.backend_record import Health, Membership
 from rocinante.backends.connection_counter import compute_scan_pause
 from rocinante.backends.constants import BACKENDS_MAX, CONNECTION_REPORT_INTERVAL_S
@@ -39,9 +50,11 @@ from rocinante.backends.view import ServiceView
 from rocinante.client import Client
 from rocinante.errors import ConfigError, RocinanteError, Unavailable
 from rocinante.flows import Backend
+from rocinante.formats.failover import BalancerState
 
 log = logging.getLogger(__name__)
 _NO_RULES: Final = "the rules have not been applied yet"
+_READY_STATES: Final = (BalancerState.ACTIVE, BalancerState.STANDBY)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,12 +72,14 @@ class BalancerOptions:
     list_used_return_addresses: Callable[[], tuple[str, ...]] = tuple
     """Returns those of other gateways that flows have. Must not block."""
     uses_last_valid: bool = False
-    take_scanned_counts: Callable[[Plan], ConnectionCounts | None] = lambda _plan: None
+    take_scanned_counts: Callable[[Plan], ConnectionCounts | None] | None = None
     """See `DataPlaneSynchronizer`. Must not block."""
     get_idle_times: Callable[[], Mapping[str, Mapping[Backend, float]]] = dict
     """Returns, by service and backend, the seconds for which none of the connections in the last count has had a packet
     at this host. A missing key is unknown. Must not block."""
     meter: TrafficMeter | None = None
+    wait_for_rules_change: Callable[[], Awaitable[None]] | None = None
+    """Returns as soon as `DataPlane.is_intact` may be false. Without it, the rules are polled."""
 
 
 class BalancerRunner:
@@ -112,7 +127,11 @@ class BalancerRunner:
         self._removal_due_s = self._flow_counts_due_s = 0.0
         self._loop = uvloop.new_event_loop()
         self._result: Future[None] | None = None
-        self._plan_changed = asyncio.Event()
+        self._decision_wakeup = Wakeup()
+        self._step_wakeup = Wakeup()
+        self._maintenance_wakeup = Wakeup()
+        self._guest_wakeup = Wakeup()
+        self._is_starting_services = True
         self._stepped = asyncio.Event()
         self._stopping = asyncio.Event()
         self.get_address_conflict: Callable[[], str] = str
@@ -139,6 +158,11 @@ class BalancerRunner:
     def request_reload(self) -> None:
         """Requests a reload of the file, even if it appears unchanged. Safe in a signal handler."""
         self._file.watcher.request_reload()
+        self._call_on_loop(self._maintenance_wakeup.request)
+
+    def request_decision(self) -> None:
+        """Decides again, because the host's facts may have changed. Thread-safe."""
+        self._call_on_loop(self._decision_wakeup.request)
 
     def replace_client(self) -> None:
         """Switches to a new client, because the cluster's address or credentials have changed."""
@@ -152,6 +176,7 @@ class BalancerRunner:
     def recount(self) -> None:
         """Discards the counts, because flows have been added at once, as by a takeover. Thread-safe."""
         self._call_on_loop(self._synchronizer.recount)
+        self._call_on_loop(self._step_wakeup.request)
 
     async def stop(self) -> None:
         """Stops the thread, and leaves the rules in effect. It may be called without `start`."""
@@ -196,53 +221,101 @@ class BalancerRunner:
             group.create_task(self._keep_deciding())
             await self._start_services()
             group.create_task(self._synchronize())
+            group.create_task(self._watch_rules())
+            group.create_task(self._watch_file())
             group.create_task(self._find_guests())
             group.create_task(self._evacuation.measure(lambda: self._synchronizer.applied, self._report_window))
-            while True:
-                await asyncio.sleep(service_constants.TICK_S)
-                await self._file.reload_if_due(self._reload_services, self._report)
-                if time.monotonic() >= self._removal_due_s:
-                    await self._close_removed_services()
-                await self._runtime.maintain(list(self._services.values()))
-                pools = (service.pool for name, service in self._services.items() if name in self.configs)
-                self._backend_path = self._reachability.check_path(pools, time.monotonic())
-                self._update_serving()
-                self._update_reports()
-                self._update_metrics()
+            await self._maintain_services()
 
     async def _keep_deciding(self) -> None:
-        """Follows the host's facts also while the services start or reload."""
+        """Never waits for the cluster or the data plane, so it follows the host's facts also during a reload."""
         while True:
-            await asyncio.sleep(constants.DECISION_INTERVAL_S)
+            self._decide()
+            decided_s = time.monotonic()
+            self._step_wakeup.request()
+            self._maintenance_wakeup.request()
+            await self._decision_wakeup.wait(constants.DECISION_INTERVAL_S if self._is_settled else 0.0)
+            # The services publish one after another, and a decision visits all of them.
+            if (pause_s := decided_s + service_constants.TICK_S - time.monotonic()) > 0:
+                await asyncio.sleep(pause_s)
+            self._decision_wakeup.cancel_request()
+
+    def _decide(self) -> None:
+        if self._is_starting_services:
             self._update_serving()
+            return
+        pools = (service.pool for name, service in self._services.items() if name in self.configs)
+        self._backend_path = self._reachability.check_path(pools, time.monotonic())
+        self._update_serving()
+        self._update_reports()
+        self._update_metrics()
+        if any(map(_list_unknown_backends, self._synchronizer.services.values())):
+            self._guest_wakeup.request()
+
+    @property
+    def _is_settled(self) -> bool:
+        """Whether this host is in service, and no deadline of a move, a suspicion or a reload is running."""
+        return (
+            self.metrics.ready
+            and self._backend_path == PASSED
+            and all(rules.readiness.state in _READY_STATES for rules in self._rules.values())
+            and not (self._evacuation.is_moving or self._evacuation.handover or self._file.watcher.has_change)
+        )
+
+    async def _maintain_services(self) -> None:
+        while True:
+            await self._maintenance_wakeup.wait()
+            file_state = self._file.problem, self._file.reloads
+            await self._file.reload_if_due(self._reload_services, self._report)
+            if self._file.watcher.has_change or (self._file.problem, self._file.reloads) != file_state:
+                self._decision_wakeup.request()
+            if time.monotonic() >= self._removal_due_s:
+                await self._close_removed_services()
+            await self._runtime.maintain(list(self._services.values()))
+
+    async def _watch_file(self) -> None:
+        while True:
+            await self._file.watcher.wait_for_event()
+            self._maintenance_wakeup.request()
+            await asyncio.sleep(service_constants.TICK_S)  # other files in its directory may change all the time
 
     async def _synchronize(self) -> None:
+        synchronizer = self._synchronizer
         while True:
-            self._plan_changed.clear()
             stepped = self._stepped
             self._stepped = asyncio.Event()
-            await self._synchronizer.step()
+            operations = synchronizer.operations
+            await synchronizer.step()
             stepped.set()
             if not self.is_started:
                 self._update_serving()
                 self._update_metrics()
                 self.is_started = True
-            with suppress(TimeoutError):
-                async with asyncio.timeout(constants.SYNC_TICK_S):
-                    await self._plan_changed.wait()
+            if synchronizer.operations != operations:
+                self._decision_wakeup.request()
+            await self._step_wakeup.wait(max(synchronizer.due_s - time.monotonic(), constants.TIMER_RESOLUTION_S))
+
+    async def _watch_rules(self) -> None:
+        while True:
+            if self._options.wait_for_rules_change is not None:
+                await self._options.wait_for_rules_change()
+            self._synchronizer.request_verification()
+            self._step_wakeup.request()
+            await asyncio.sleep(constants.VERIFY_INTERVAL_S)
 
     async def _find_guests(self) -> None:
         """Adds the backends that have flows here and that another host lists, so that they are checked too."""
         while True:
-            await asyncio.sleep(service_constants.LISTING_INTERVAL_S)
+            await self._guest_wakeup.wait()
             for service in list(self._synchronizer.services.values()):
-                unknown = service.rules.planner.connected - service.monitor.pool.records.keys()
                 with suppress(Unavailable):
-                    for backend in sorted(unknown, key=str)[:BACKENDS_MAX]:
+                    for backend in sorted(_list_unknown_backends(service), key=str)[:BACKENDS_MAX]:
                         await service.monitor.listings.look_up(backend)
+            await asyncio.sleep(service_constants.LISTING_INTERVAL_S)
 
     async def _start_services(self) -> None:
         """Applies the file. The frontends of all services change together, and only after the first checks."""
+        self._is_starting_services = True
         configs = self.configs
         added = [self._create_service(config) for name, config in configs.items() if name not in self._services]
         kept = [service for name, service in self._services.items() if name in configs and service not in added]
@@ -258,6 +331,9 @@ class BalancerRunner:
         self._synchronizer.set_services(
             {name: BalancedService(self._services[name].monitor, self._rules[name]) for name in configs}
         )
+        self._is_starting_services = False
+        self._step_wakeup.request()
+        self._decision_wakeup.request()
 
     async def _reload_services(self) -> None:
         await self._start_services()
@@ -269,6 +345,7 @@ class BalancerRunner:
         started_s = time.monotonic()
         for name in self._services.keys() - self.configs.keys():
             self._services[name].monitor.connections.record_failure("the service was removed, but may still have flows")
+            self._services[name].monitor.status.publish()
             if not await self._synchronizer.may_have_flows(name, self._rules[name].plan):
                 await self._close_service(name, is_serving=False)
                 await self._runtime.delete_saved_state(name)
@@ -282,7 +359,11 @@ class BalancerRunner:
             return self._find_shared_problem() or own
 
         rules = self._rules[config.name] = ServiceRules(
-            config, self._options.kind, self._plan_changed.set, self._options.return_addresses
+            config,
+            self._options.kind,
+            self._step_wakeup.request,
+            self._options.return_addresses,
+            self._decision_wakeup.request,
         )
         service, _ = self._runtime.create_service(config, get_problem, rules)
         service.monitor.connections.record_failure(NOT_COUNTED)
@@ -305,25 +386,29 @@ class BalancerRunner:
         addresses = self._options.list_used_return_addresses()
         facts, conflict = self._host.collect_takeover_facts(), self.get_address_conflict()
         rules_problem = "" if self._synchronizer.applied is not None else self._synchronizer.problem or _NO_RULES
-        if has_new_counts := time.monotonic() >= self._flow_counts_due_s:
+        flow_counts = None
+        if time.monotonic() >= self._flow_counts_due_s:
             self._flow_counts_due_s = time.monotonic() + CONNECTION_REPORT_INTERVAL_S
-            self._update_flow_counts()
+            flow_counts = self._collect_flow_counts()
         for name, rules in self._rules.items():
             problem = rules_problem if name in self.configs else "the service has been removed from its file"
             readiness = decide_readiness(self._serving, facts, self._services[name].config, conflict or problem)
             readiness = self._evacuation.complete(name, readiness)
-            if has_new_counts or (rules.used_return_addresses, rules.readiness) != (addresses, readiness):
-                rules.used_return_addresses, rules.readiness = addresses, readiness
+            counts = rules.flow_counts if flow_counts is None else flow_counts.get(name, {})
+            if (rules.used_return_addresses, rules.readiness, rules.flow_counts) != (addresses, readiness, counts):
+                rules.used_return_addresses, rules.readiness, rules.flow_counts = addresses, readiness, counts
                 self._services[name].monitor.status.publish()
 
-    def _update_flow_counts(self) -> None:
+    def _collect_flow_counts(self) -> dict[str, dict[Backend, tuple[int, int]]]:
+        """Returns the `KernelRules.flow_counts` of each service."""
         counts = self._synchronizer.counts
         carried = self._host.select_carried(counts)
-        for name, rules in self._rules.items():
-            rules.flow_counts = {
-                backend: (count, min(count, carried.get(name, {}).get(backend, 0)))
-                for backend, count in counts.get(name, {}).items()
+        return {
+            name: {
+                backend: (count, min(count, carried.get(name, {}).get(backend, 0))) for backend, count in own.items()
             }
+            for name, own in counts.items()
+        }
 
     def _update_serving(self) -> None:
         previous, previous_fault = self._serving, self._fault
@@ -338,6 +423,8 @@ class BalancerRunner:
             previous, self._backend_path, has_rules=self._synchronizer.has_rules, is_evacuated=evacuation.is_evacuated
         )
         self._fault_file.update(self._serving._replace(handover=self._serving.handover or evacuation.handover))
+        if self._serving != previous or evacuation.is_moving:
+            self._synchronizer.request_count()
         if self._serving != previous:  # routes and VRRP priorities follow at once, so the status must too
             self._update_metrics()
         if self._fault != previous_fault:
@@ -381,6 +468,10 @@ class BalancerRunner:
             reloads=self._file.reloads,
             **synchronizer.totals,
         )
+
+
+def _list_unknown_backends(service: BalancedService) -> Collection[Backend]:
+    return service.rules.planner.connected - service.monitor.pool.records.keys()
 
 
 def _format_backends(by_service: Mapping[str, Collection[Backend]]) -> tuple[str, ...]:

@@ -18,10 +18,16 @@ from rocinante.formats.failover import BalancerState
 
 
 class ServiceRules:
-    """Implements `KernelRules`. `on_change` is called when `plan` has changed."""
+    """Implements `KernelRules`. `on_change` is called when `plan` has changed, and `on_update` whenever the pool or
+    the cluster's view of the service may have."""
 
     def __init__(
-        self, config: ServiceConfig, kind: str, on_change: Callable[[], None], return_addresses: tuple[str, ...] = ()
+        self,
+        config: ServiceConfig,
+        kind: str,
+        on_change: Callable[[], None],
+        return_addresses: tuple[str, ...] = (),
+        on_update: Callable[[], None] = lambda: None,
     ) -> None:
         self.kind = kind
         self.return_addresses = return_addresses
@@ -30,6 +36,7 @@ class ServiceRules:
         self.flow_counts: Mapping[Backend, tuple[int, int]] = {}
         self.idle_times: Mapping[Backend, float] = {}
         self._on_change = on_change
+        self._on_update = on_update
         self.planner = ServicePlanner(config)
         self.plan = ServicePlan(config, {})
         self.has_loaded_states = False
@@ -49,6 +56,7 @@ class ServiceRules:
             self._applied_states = pool.states
         if self.plan != previous:
             self._on_change()
+        self._on_update()
 
     def begin_apply(self) -> Callable[[], None]:
         """Records that `plan` is about to be applied. Returns the function to call once that has succeeded."""

@@ -34,15 +34,15 @@ class BalancedService(NamedTuple):
 
 class DataPlaneSynchronizer:
     """Runs on the balancer's event loop, and calls the data plane on the thread `data-plane`. `clock` returns monotonic
-    seconds. `take_scanned_counts` returns the result of a scan that began after the plane's last operation, if any.
-    `get_idle_times` is that of `BalancerOptions`."""
+    seconds. If the host scans its flows regularly, `take_scanned_counts` returns the result of a scan that began after
+    the plane's last operation, if any. `get_idle_times` is that of `BalancerOptions`."""
 
     def __init__(
         self,
         plane: DataPlane,
         database: StateDatabase,
         clock: Callable[[], float] = time.monotonic,
-        take_scanned_counts: Callable[[Plan], ConnectionCounts | None] = lambda _plan: None,
+        take_scanned_counts: Callable[[Plan], ConnectionCounts | None] | None = None,
         get_idle_times: Callable[[], Mapping[str, Mapping[Backend, float]]] = dict,
     ) -> None:
         self._take_scanned_counts = take_scanned_counts
@@ -73,6 +73,9 @@ class DataPlaneSynchronizer:
         self._verify_due_s = self._cut_due_s = self._counted_s = -math.inf
         self._count_duration_s = 0.0
         self._recounts = 0
+        self.operations = 0
+        """The number of finished calls of the data plane."""
+        self._needs_verification = self._needs_count = False
 
     @property
     def problem(self) -> str:
@@ -88,6 +91,14 @@ class DataPlaneSynchronizer:
         self._recounts += 1
         self._counted_s = -math.inf
         self._invalidate_counts(NOT_COUNTED)
+
+    def request_count(self) -> None:
+        """Makes the next count wait for no scan, because the traffic may have moved."""
+        self._needs_count = True
+
+    def request_verification(self) -> None:
+        """Records that the rules may have changed."""
+        self._needs_verification = True
 
     async def may_have_flows(self, name: str, plan: ServicePlan) -> bool:
         """Returns whether a service that has left the file still has rules or flows, or that is unknown."""
@@ -105,10 +116,20 @@ class DataPlaneSynchronizer:
     def close(self) -> None:
         self._executor.shutdown(wait=False, cancel_futures=True)
 
+    @property
+    def due_s(self) -> float:
+        """The time of the next step. It applies until a plan or a report changes, or a request arrives."""
+        if self.applied is None:
+            return self._verify_due_s
+        verify_due_s = self._verify_due_s if self._needs_verification else math.inf
+        is_cut_pending = self._needs_cut or "cut" in self._problems
+        return min(verify_due_s, self._cut_due_s if is_cut_pending else math.inf, self._find_count_due_s())
+
     async def step(self) -> None:
         """Performs the operations that are due. Counting comes last, and yields to a new plan."""
-        is_due = self._clock() >= self._verify_due_s
+        is_due = (self.applied is None or self._needs_verification) and self._clock() >= self._verify_due_s
         if is_due:
+            self._needs_verification = False
             self._verify_due_s = self._clock() + constants.VERIFY_INTERVAL_S
             await self._verify()
         plan = self._collect_plan()
@@ -118,9 +139,9 @@ class DataPlaneSynchronizer:
             await self._cut_if_due(self.applied)
             if self._collect_plan() != self.applied:
                 return
-            if self._is_count_due():
+            if self._clock() >= self._find_count_due_s():
                 await self._count(self.applied)
-            elif (counts := self._take_scanned_counts(self.applied)) is not None:
+            elif self._take_scanned_counts and (counts := self._take_scanned_counts(self.applied)) is not None:
                 started_s, self._counted_s = self._counted_s, self._clock()
                 self._record_counts(self.services, self.applied, counts, started_s)
 
@@ -216,6 +237,7 @@ class DataPlaneSynchronizer:
         self._ended &= ending
         has_new = ending != self._ended or dead != self._dead
         if not (has_new or ((ending or dead) and self._needs_cut)):
+            self._needs_cut = False
             self._problems.pop("cut", None)
             return
         if self._clock() < self._cut_due_s:
@@ -233,20 +255,23 @@ class DataPlaneSynchronizer:
         if has_new:
             self._counted_s = -math.inf
 
-    def _is_count_due(self) -> bool:
-        now_s = self._clock()
+    def _find_count_due_s(self) -> float:
         services = self.services.values()
-        if any(service.monitor.connections.awaits_first_scan(now_s) for service in services):
-            return True
+        if not services:
+            return math.inf
         if any(map(_may_delay_drain, services)) or any(map(_has_flows_to_cut, services)):
             pause_s = max(constants.URGENT_COUNT_PAUSE_S, self._count_duration_s / constants.URGENT_COUNT_TIME_SHARE)
-        else:
+        elif self._take_scanned_counts is None or self._needs_count or any(map(_watches_a_backend, services)):
             pause_s = max(constants.ROUTINE_COUNT_PAUSE_S, self._count_duration_s / constants.ROUTINE_COUNT_TIME_SHARE)
-        return bool(services) and now_s >= self._counted_s + min(pause_s, constants.COUNT_PAUSE_S_MAX)
+        else:
+            pause_s = constants.COUNT_PAUSE_S_MAX
+        first_due_s = min(service.monitor.connections.counter.first_scan_due_s for service in services)
+        return min(first_due_s, self._counted_s + min(pause_s, constants.COUNT_PAUSE_S_MAX))
 
     async def _count(self, plan: Plan) -> None:
         services = self.services
         recounts = self._recounts
+        self._needs_count = False
         started_s = self._clock()
         try:
             counts = await self._call(lambda: self._plane.count_connections(plan))
@@ -300,10 +325,14 @@ class DataPlaneSynchronizer:
                 return await asyncio.get_running_loop().run_in_executor(self._executor, operation)
         except TimeoutError:
             raise DataPlaneError(f"no result within {constants.OPERATION_TIMEOUT_S:g} s") from None
+        finally:
+            self.operations += 1
 
 
 def _intersect_plans(applied: ServicePlan, current: ServicePlan | None) -> ServicePlan:
     """Returns the applied plan with only those ending and dead backends that the current one has too."""
+    if not (applied.ending or applied.dead):
+        return applied
     current = current or ServicePlan(applied.config, {})
     ending = applied.ending & current.ending
     kept = applied.kept | (applied.ending - ending)
@@ -320,6 +349,11 @@ def _may_delay_drain(service: BalancedService) -> bool:
         or ((record := pool.records.get(backend)) is not None and (not record.is_guest or pool.is_self_drained(record)))
         for backend in service.rules.planner.connected.intersection(report.counted)
     )
+
+
+def _watches_a_backend(service: BalancedService) -> bool:
+    """Returns whether a new flow to some backend would have to be cut, or would undo a drain."""
+    return bool(service.monitor.connections.counted or service.rules.plan.evacuated)
 
 
 def _has_flows_to_cut(service: BalancedService) -> bool:

@@ -72,6 +72,7 @@ class BalancingGatewayAgent(ConntrackAgent):
         self._scope = options.scope
         self._log_line = log_line
         self._takeovers = 0
+        self._role = False, False
         self._messages: list[str] = []
         self._problem = ""
         self._check_at_s = 0.0
@@ -88,8 +89,10 @@ class BalancingGatewayAgent(ConntrackAgent):
             take_scanned_counts=self._plane.take_scanned_counts,
             get_idle_times=lambda: self._plane.idle_times,
             meter=self._meter,
+            wait_for_rules_change=table.wait_for_change,
         )
         self.balancer = BalancerRunner(self._plane, self._host, settings, make_client, log_line)
+        self._upkeep.on_change = self.balancer.request_decision
 
     async def start(self) -> None:
         await super().start()
@@ -101,11 +104,15 @@ class BalancingGatewayAgent(ConntrackAgent):
         if self._takeovers != self.gateway.finished_takeovers:
             self._takeovers = self.gateway.finished_takeovers
             self.balancer.recount()  # some of the installed flows may lead to a disabled or dead backend
+        if (role := (self.gateway.is_standby, self.gateway.is_taking_over)) != self._role:
+            self._role = role
+            self.balancer.request_decision()
         if (now_s := time.monotonic()) >= self._check_at_s:
             self._check_at_s = now_s + PREREQUISITES_INTERVAL_S
             listen = {item.address for config in self.balancer.configs.values() for item in config.listen}
             self._host.observe(listen, now_s)
             self._check_prerequisites(listen)
+            self.balancer.request_decision()
         return True
 
     def replace_cluster(self, cluster: ClientFlowCluster) -> None:

@@ -79,6 +79,7 @@ class Announcements:
     def __init__(self, storage: AgentStateStorage) -> None:
         self._storage = storage
         self._saved = saved = storage.read()
+        self._written: Mapping[str, object] = saved
         self.copies = _read_copies(saved)
         self.observed_s = _read_observed_s(saved)
         self._routes: dict[bytes, int] = {}
@@ -115,7 +116,9 @@ class Announcements:
                 "unattended_routes": _format_routes(unattended.active),
                 "standby_routes": _format_routes(unattended.standby),
             }
-        if state != self._storage.read():
+        # Each new `observed_s` causes a write, which also restores a file that was deleted.
+        if state != self._written:
+            self._written = state
             self._storage.write(state)
 
 

@@ -7,6 +7,7 @@ transaction, and a new one is filled before a rule uses it."""
 import errno
 import logging
 import os
+import select
 import shutil
 import subprocess
 import time
@@ -29,6 +30,7 @@ from rocinante.agents.gateway.ruleset import (
     render_replacement,
     render_table,
 )
+from rocinante.agents.wakeup import wait_until_readable
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +50,11 @@ class NftablesTable:
         """Receives the changes since the last update. The agent's own thousands of elements are not worth reading."""
         self._ruleset: Ruleset | None = None
         """The content of the table, or None if it is unknown."""
+        self._unknown_content = os.eventfd(1, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        """Readable while `_ruleset` is None."""
+        self._changes = select.epoll()
+        """Has that descriptor and `_events`, which each update replaces."""
+        self._changes.register(self._unknown_content, select.EPOLLIN)
         self._holds_hooks = False
         self.transactions = 0
         """The number of this object's transactions, each of which has incremented the kernel's generation."""
@@ -81,8 +88,10 @@ class NftablesTable:
             self._events = open_netfilter_socket(EVENT_GROUP, buffer_bytes=constants.NFTABLES_EVENTS_BUFFER_BYTES)
         except AgentError as error:
             raise DataPlaneError(str(error)) from None
+        self._changes.register(self._events.fileno(), select.EPOLLIN)
         if self._count_foreign_transactions() == foreign_transactions:
             self._ruleset = ruleset
+            os.eventfd_read(self._unknown_content)
         return previous is None
 
     def _change(self, ruleset: Ruleset, previous: Ruleset) -> None:
@@ -138,13 +147,23 @@ class NftablesTable:
                 self._close_events()
         return False
 
+    async def wait_for_change(self) -> None:
+        """Returns as soon as `is_intact` may be false. It may run while another thread calls the other methods."""
+        await wait_until_readable(self._changes.fileno())
+
     def close(self) -> None:
         """Leaves the table in place."""
+        if self._changes.closed:
+            return
         self._close_events()
+        self._changes.close()
+        os.close(self._unknown_content)
         self._socket.close()
 
     def _close_events(self) -> None:
+        os.eventfd_write(self._unknown_content, 1)
         if self._events is not None:
+            self._changes.unregister(self._events.fileno())
             self._events.close()
         self._events = self._ruleset = None
 

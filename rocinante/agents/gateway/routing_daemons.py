@@ -45,6 +45,8 @@ def has_announcer() -> bool:
 def find_down_interface(virtual_addresses: Iterable[bytes]) -> str:
     """Returns an interface without a link that alone has the network of a virtual address, or "". Raises OSError."""
     is_up = {name: item.isup for name, item in psutil.net_if_stats().items()}
+    if all(is_up.values()):
+        return ""
     networks = [
         (name, ipaddress.ip_address(item.address.partition("%")[0]), ipaddress.ip_address(item.netmask))
         for name, items in psutil.net_if_addrs().items()

@@ -2,13 +2,14 @@
 testing its paths, and finding stalled connections. Performs no I/O of its own, and takes the time as an argument."""
 
 import math
+from collections.abc import Callable
 from contextlib import suppress
 
 from rocinante.agents.balancer.constants import COUNT_PAUSE_S_MAX
 from rocinante.agents.balancer.data_plane import DataPlaneError
 from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding
 from rocinante.agents.conntrack.gateway import Gateway
-from rocinante.agents.gateway.constants import LINK_LAG_MS_MAX
+from rocinante.agents.gateway.constants import LINK_LAG_MS_MAX, UNLINKED_QUERY_INTERVAL_S
 from rocinante.agents.gateway.data_plane import NftablesDataPlane
 from rocinante.agents.gateway.forward_probe import ForwardProbe, Injector
 from rocinante.agents.gateway.host import GatewayHost
@@ -52,6 +53,8 @@ class GatewayUpkeep:
         self._listed: set[str] = set()
         """The return addresses in those reports."""
         self._counted_by_s = -math.inf
+        self._unlinked_s = -math.inf
+        """The time of the last query of the links, if it has found none."""
         self._stalls = StallTracker()
         self._recovery = ConnectionRecovery(gateway, queries)
         self._differing_routes: object = None
@@ -59,6 +62,9 @@ class GatewayUpkeep:
         self.lacks_announcer = False
         """Whether nothing would change its routes. While they are the right ones, it can still take over."""
         self.problem = ""
+        self.on_change: Callable[[], None] = lambda: None
+        """Called when the facts for the balancer's decision or reports have changed."""
+        self._facts: object = None
         host.passage = UNKNOWN
         if addresses.own:
             self._update_return_paths()  # the first rules must not lack what the previous ones had
@@ -72,6 +78,7 @@ class GatewayUpkeep:
                 self._host.has_vrrp_daemon = self._queries.has_vrrp_daemon()
                 self._host.down_interface = self._queries.find_down_interface(self._host.virtual_addresses)
             self._check_announced_routes()
+            self._publish_changes()  # the following steps can wait for the cluster or the backends
             if self._addresses.own and (plan := self._plane.plan) is not None:
                 self._learn_addresses(plan, now_s)
                 self._update_return_paths()
@@ -80,10 +87,23 @@ class GatewayUpkeep:
                 # evacuated gateway to any other.
                 self._return_check.run_round({} if self._gateway.is_standby or self._host.is_evacuated else plan)
                 self._probe_wan(plan, now_s)
-            self._reset_stalled_connections(self._check_links(), now_s)
+                self._publish_changes()
+            self._reset_stalled_connections(now_s)
             self.problem = ""
         except (DataPlaneError, OSError) as error:
             self.problem = f"cannot maintain the return paths or reset stalled connections: {error}"
+        self._publish_changes()
+
+    def _publish_changes(self) -> None:
+        host, check = self._host, self._return_check
+        findings = [(finding, finding.families) for finding in (host.passage, check.finding)]
+        facts = (
+            (findings, self._plane.return_paths, check.has_just_failed, check.bgp),
+            (host.has_vrrp_daemon, host.down_interface, host.has_stale_routes, host.path_faults, host.lagging_links),
+        )
+        if facts != self._facts:
+            self._facts = facts
+            self.on_change()
 
     def list_used_addresses(self) -> tuple[str, ...]:
         """Returns the other return addresses that flows have, for this gateway's reports. A new gateway thus learns
@@ -147,26 +167,35 @@ class GatewayUpkeep:
         interfaces = self._queries.find_transit_interfaces(others)
         self._plane.set_return_paths(ReturnPaths(self._addresses.own, others, interfaces))
 
-    def _reset_stalled_connections(self, links: Finding, now_s: float) -> None:
-        is_synchronized = self._host.may_reset(links)
+    def _reset_stalled_connections(self, now_s: float) -> None:
+        is_unlinked = now_s < self._unlinked_s + UNLINKED_QUERY_INTERVAL_S
+        is_synchronized = self._host.may_reset(PASSED if is_unlinked else self._check_links(now_s))
         samples = self._queries.list_segments()
         if not self._addresses.own and (plan := self._plane.plan) is not None:
             self._recovery.run_round(plan, samples, now_s)
         stalls = self._stalls.select_stalled(samples, now_s, is_synchronized=is_synchronized)
+        if not stalls:
+            return
+        if is_unlinked:  # it may have got its first link since
+            is_synchronized = self._host.may_reset(self._check_links(now_s))
         found = self._queries.look_up([stall.connection for stall in stalls])
         entries = {index: entry for index, entry in found.items() if not self._recovery.is_guess(entry)}
         self._plane.cut_stalled(entries.values())
-        self._plane.reset_connections(
-            [stall.connection for index, stall in enumerate(stalls) if stall.was_synchronized and index not in entries]
-        )
+        if is_synchronized:
+            lost = (stall for index, stall in enumerate(stalls) if stall.was_synchronized and index not in entries)
+            self._plane.reset_connections([stall.connection for stall in lost])
 
-    def _check_links(self) -> Finding:
+    def _check_links(self, now_s: float) -> Finding:
         """Finds the other datacenters that can have entries that are still to arrive."""
+        self._unlinked_s = -math.inf
         with suppress(RocinanteError):
             if not self._gateway.facts.find_takeover_problem():  # otherwise the request would probably time out
+                links = list(self._queries.list_links())
+                if not links:
+                    self._unlinked_s = now_s
                 self._host.lagging_links = tuple(
                     link.datacenter
-                    for link in self._queries.list_links()
+                    for link in links
                     if link.state is not LinkState.LIVE or link.lag_ms > LINK_LAG_MS_MAX
                 )
                 return Finding.failed("a link is down or lags") if self._host.lagging_links else PASSED

@@ -109,7 +109,7 @@ class BackendMonitor:
             pool.await_session(backend, now_s + wait_s)
 
     def _publish(self) -> None:
-        self.status.publish()
+        self.status.refresh()
 
     def _save(self) -> None:
         pool = self.pool
@@ -158,13 +158,14 @@ class BackendMonitor:
         self.status.connect(self._store.client)
         if self._store.affinity.ready:
             await self.status.wait_loaded(constants.STATES_WAIT_S)
-        activities = (
+        activities = [
             (self._discover_backends, backend_constants.RESOLVE_INTERVAL_S),
             (self._update_listings, constants.LISTING_INTERVAL_S),
             (self._check_backends, (config.check or TCP_CHECK).interval_s),
             (self._find_other_sites if self._is_director else self._find_standbys, constants.STANDBY_INTERVAL_S),
-            (self._update_counts, constants.COUNT_INTERVAL_S),
-        )
+        ]
+        if self._has_sessions:
+            activities.append((self._update_counts, constants.COUNT_INTERVAL_S))
         for activity, interval_s in activities:
             await activity()
             self._tasks.append(asyncio.create_task(_repeat(activity, interval_s)))
@@ -213,7 +214,7 @@ class BackendMonitor:
         if self._has_sessions:
             self.status.readiness = self._describe_readiness()
         self.pool.advance(now_s)
-        self.status.publish()
+        self.status.refresh()
         await self.listings.update()
 
     def _describe_readiness(self) -> Readiness:
@@ -242,9 +243,8 @@ class BackendMonitor:
         self._save()
 
     async def _update_counts(self) -> None:
-        if self._has_sessions:
-            self.balancer.idle_sessions = self.status.idle_sessions
-            await self._counts.update(time.monotonic())
+        self.balancer.idle_sessions = self.status.idle_sessions
+        await self._counts.update(time.monotonic())
 
     async def _find_standbys(self) -> None:
         """Makes guests of the backends that other hosts list, so that they are checked before they are needed."""

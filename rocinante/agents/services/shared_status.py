@@ -80,13 +80,15 @@ class SharedStatus:
         self.service_count = 0
         """The number of the agent's services, once all have started."""
         self.revision = 0
-        """Increases when the pool may have changed, and at least once a second."""
+        """Increases when the pool may have changed, and for a proxy at least once a second."""
         self._check = check
         self._on_states = on_states
         self._client: Client | None = None
         self._workers: tuple[StatusFollower, StatusPublisher] | None = None
         self._view = ServiceView()
         self._confirmed_digest: int | None = None
+        self._steady_state: object = None
+        """What `_describe_steady_state` returned when the report was last published."""
         self.cookie_scopes = CookieScopes(pool.config.cookie)
         self._changed = asyncio.Event()
 
@@ -161,8 +163,22 @@ class SharedStatus:
             self._pool.record_disconnection()
         self.publish()
 
+    def refresh(self) -> None:
+        """Publishes the effects of time, checks and listings on the pool, unless there can be none."""
+        if self._steady_state is None or self._describe_steady_state() != self._steady_state:
+            self.publish()
+
+    def _describe_steady_state(self) -> object:
+        """Returns None unless this is a kernel balancer with a steady pool. A proxy's leases end with time."""
+        pool = self._pool
+        if self._rules is None or not pool.is_steady:
+            return None
+        members = [(backend, record.config) for backend, record in pool.records.items()]
+        return pool.config, members, pool.ca_digest, self.service_count, self._workers
+
     def publish(self) -> None:
         """Updates this host's report from the pool, and wakes the requests that wait. Only a change is written."""
+        self._steady_state = self._describe_steady_state()
         self.revision += 1
         self._changed.set()
         self._changed.clear()
@@ -216,6 +232,8 @@ class SharedStatus:
 
     def is_turn_to_check(self, round_number: int) -> bool:
         """Returns whether this host checks all its backends in a round."""
+        if not self._view.verdict.groups:
+            return True
         group = self._find_group_to_rely_on(compute_check_group(self._pool))
         return group is None or (round_number + self._instance) % group.spacing == 0
 

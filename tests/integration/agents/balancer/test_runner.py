@@ -4,18 +4,21 @@ import asyncio
 import json
 import socket
 import threading
+from concurrent.futures import Future
 from contextlib import ExitStack
 from unittest import mock
 
 import pytest
 
 from rocinante.agents.affinity.metrics import AffinityMetrics
+from rocinante.agents.balancer import constants as balancer_constants
 from rocinante.agents.balancer.agent import BalancingAgent
 from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
 from rocinante.agents.balancer.serving import Serving, ServingState
 from rocinante.agents.health import AgentHealth
-from rocinante.agents.services import constants
+from rocinante.agents.services import checker, constants
 from rocinante.agents.services.service_runtime import ServiceRuntime
+from rocinante.agents.services.shared_status import SharedStatus
 from rocinante.backends.records import CONNTRACK_AGENT
 from rocinante.client import Client
 from rocinante.flows import Backend
@@ -48,6 +51,7 @@ class Gateway:
         self.plane = FakePlane()
         self.runner = None
         self.idle_times = {}
+        self.options = {}
         self.return_addresses = self.used_return_addresses = ()
 
     def write(self, backends, name="web", **settings):
@@ -67,6 +71,7 @@ class Gateway:
             return_addresses=self.return_addresses,
             list_used_return_addresses=lambda: self.used_return_addresses,
             get_idle_times=lambda: self.idle_times,
+            **self.options,
         )
         self.runner = BalancerRunner(self.plane, FakeHost(), options, lambda: Client(self.endpoints), print)
         return self.runner
@@ -257,7 +262,7 @@ def test_connections_end_when_their_backend_leaves_the_file_but_not_when_it_dies
     gateway.wait(lambda: "proxyProtocol requires a proxy" in gateway.runner.metrics.why)
     assert gateway.plane.targets == {stays, added}
 
-    gateway.write([stays], name="other")
+    gateway.write([stays], name="other", listen="192.0.2.1:81")
     gateway.wait(lambda: gateway.runner.metrics.reloads == 2)
     assert list(gateway.plane.plan) == ["other"]
     site.client.backends.set_state(stays, "draining", service="web", force=True)
@@ -280,6 +285,83 @@ def test_status_follows_a_fault_while_the_services_wait(site, monkeypatch):
     gateway.wait(lambda: gateway.runner.metrics.fault == "forwarding is disabled")
     assert not gateway.runner.metrics.can_serve
     assert not gateway.runner.metrics.ready
+
+
+class IdleGateway:
+    """A gateway that is woken only by events, because it has no timer that a test would outlast."""
+
+    def __init__(self, site, monkeypatch):
+        monkeypatch.setattr(balancer_constants, "DECISION_INTERVAL_S", 3600)
+        monkeypatch.setattr(balancer_constants, "COUNT_PAUSE_S_MAX", 3600)
+        self.checks = mock.AsyncMock(wraps=checker.check_backend)
+        monkeypatch.setattr(checker, "check_backend", self.checks)
+        self.work = 0
+        for owner, name in (FakeHost, "decide"), (SharedStatus, "publish"), (FakePlane, "is_intact"):
+            monkeypatch.setattr(owner, name, self._count_calls(getattr(owner, name)))
+        self.backends = [site.start_backend(), site.start_backend()]
+        self.gateway = site.add_gateway("one", self.backends)
+        self.rules_change = Future()
+        self.gateway.options = {"take_scanned_counts": lambda _plan: None, "wait_for_rules_change": self._wait}
+        self.gateway.start()
+        site.wait_listed(self.backends[0])
+        self.gateway.wait(self._does_nothing_but_checks)
+
+    def _count_calls(self, method):
+        def call(*arguments, **options):
+            self.work += 1
+            return method(*arguments, **options)
+
+        return call
+
+    async def _wait(self):
+        await asyncio.wrap_future(self.rules_change)
+        self.rules_change = Future()
+
+    def _does_nothing_but_checks(self):
+        """Observes 2.5 s, which is longer than the pause between routine counts."""
+        work, checks = self.work, self.checks.call_count
+        self.gateway.wait(lambda: self.work != work or self.checks.call_count >= checks + 50)
+        return self.work == work
+
+
+@pytest.fixture
+def idle(site, monkeypatch):
+    return IdleGateway(site, monkeypatch)
+
+
+def test_idle_gateway_follows_its_file(idle):
+    idle.gateway.write(idle.backends[:1])
+    idle.gateway.wait(lambda: idle.gateway.plane.targets == {idle.backends[0]})
+    idle.gateway.wait(lambda: idle.gateway.runner.metrics.reloads == 1)
+
+
+def test_idle_gateway_reloads_on_request(idle):
+    idle.gateway.runner.request_reload()
+    idle.gateway.wait(lambda: idle.gateway.runner.metrics.reloads == 1)
+
+
+def test_idle_gateway_restores_its_rules(idle):
+    idle.gateway.plane.plan = None
+    idle.rules_change.set_result(None)
+    idle.gateway.wait(lambda: idle.gateway.runner.metrics.restores == 1 and idle.gateway.plane.targets)
+
+
+def test_idle_gateway_decides_on_request(idle, monkeypatch):
+    fault = Serving(ServingState.FORWARDING_DISABLED, "forwarding is disabled")
+    monkeypatch.setattr(FakeHost, "decide", lambda *_, **__: fault)
+    idle.gateway.runner.request_decision()
+    idle.gateway.wait(lambda: idle.gateway.runner.metrics.fault == fault.reason)
+
+
+def test_idle_gateway_notices_a_failed_backend(site, idle):
+    site.listeners[idle.backends[1]].shutdown(socket.SHUT_RD)
+    idle.gateway.wait(lambda: idle.gateway.plane.targets == {idle.backends[0]})
+    idle.gateway.wait(lambda: idle.gateway.runner.metrics.backends_up == 1)
+
+
+def test_idle_gateway_completes_a_drain(site, idle):
+    site.client.backends.set_state(idle.backends[1], "draining", service="web")
+    idle.gateway.wait(lambda: site.describe(idle.backends[1]).safe_to_stop)
 
 
 def test_agent_keeps_iterating_while_its_data_plane_blocks(site):

@@ -1,6 +1,7 @@
 """Tests of how the gateway's maps of backends get into the real kernel. To test another version of `nft`, put it first
 in the PATH."""
 
+import asyncio
 import socket
 import struct
 from contextlib import closing
@@ -17,6 +18,7 @@ from rocinante.tools.netns.topology import GatewayLab
 from tests.integration.agents.conntrack.socket_traffic import CLIENTS_V4, SocketTraffic
 from tests.support.gateway_plans import plan_service
 from tests.support.namespaces import enter_namespace
+from tests.support.polling import TIMEOUT_S
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, requires("ip", "nft")]
@@ -130,6 +132,22 @@ def test_map_that_another_program_has_changed_is_repaired(gateway, traffic, edit
         table.update(build(FIRST, SECOND))
         assert table.is_intact()
     assert list_backends(traffic) == {FIRST, SECOND}
+
+
+def test_wait_for_a_change_ends_while_the_table_may_differ(gateway):
+    def wait(timeout_s):
+        asyncio.run(asyncio.wait_for(table.wait_for_change(), timeout_s))
+
+    with closing(NftablesTable()) as table:
+        wait(TIMEOUT_S)
+        for backend in FIRST, SECOND:
+            table.update(build(backend))
+            with pytest.raises(TimeoutError):
+                wait(0.01)
+        gateway.run("nft", "flush", "ruleset")
+        wait(TIMEOUT_S)
+        assert not table.is_intact()
+        wait(TIMEOUT_S)
 
 
 @pytest.mark.usefixtures("gateway")

@@ -8,6 +8,7 @@ import logging
 import os
 import random
 import secrets
+import select
 import socket
 import sys
 import threading
@@ -68,6 +69,20 @@ class ClearableEvent(blocking_primitives.TaskAwareEvent):
 
 class AgentLoop(VirtualLoop):
     """An event loop with worker threads, on which an exception that no task retrieves fails the run."""
+
+    def add_reader(self, descriptor: int, callback: Callable[[], object]) -> None:
+        """Polls a real descriptor, which is that of inotify, until it is readable."""
+
+        def poll() -> None:
+            if select.select([descriptor], [], [], 0)[0]:
+                callback()
+            else:
+                self.add_reader(descriptor, callback)
+
+        self._reader = self.call_later(_TICK_S, poll)
+
+    def remove_reader(self, _descriptor: int) -> None:
+        self._reader.cancel()
 
     def call_later(
         self, delay: float, callback: Callable[..., object], *arguments: Any, context: object = None

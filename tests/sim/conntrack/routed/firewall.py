@@ -3,6 +3,7 @@
 The kernel follows the plan and the return paths from which `ruleset.py` would render the rules. Its own firewall is the
 one in docs/tcp-udp.md."""
 
+import asyncio
 import struct
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import cache
@@ -76,9 +77,12 @@ class BalancingKernel(KernelModel):
     meter: MeterTable | None = None
     packet_at = busy_since = -inf
     """The time of the last packet that a meter would count, and since when no window has been without one."""
+    on_new_table: Callable[[], object] | None = None
 
     def replace_table(self, rules: Rules | None) -> None:
         self.rules = rules
+        if self.on_new_table:
+            self.on_new_table()
         self.cut, self.probed, self.closed = set(), set(), {}
         self.segments = {}
         self.probe_sets = {}
@@ -150,6 +154,12 @@ class FakeNftables:
 
     def is_intact(self) -> bool:
         return self._rules is not None and self._kernel.rules is self._rules
+
+    async def wait_for_change(self) -> None:
+        if self.is_intact():
+            changed = asyncio.Event()
+            self._kernel.on_new_table = changed.set
+            await changed.wait()
 
     def update(self, rules: Rules) -> bool:
         is_replaced = not self.is_intact()

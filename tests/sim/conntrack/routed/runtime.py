@@ -38,13 +38,11 @@ _PATCHED_MODULES: Final = (
     *(f"rocinante.agents.{name}" for name in ("balancer.", "gateway.", "instance", "services.")),
     *(f"rocinante.client.{name}" for name in ("backends.", "shared_loop", "affinity.reporter")),
 )
-_UNUSED_TIMERS: Final = ("agents.services.constants.COUNT_INTERVAL_S", "backends.constants.RESOLVE_INTERVAL_S")
-"""There are neither sessions nor DNS names."""
+_UNUSED_TIMERS: Final = ("agents.balancer.constants.DECISION_INTERVAL_S", "backends.constants.RESOLVE_INTERVAL_S")
+"""A decision must not depend on its fallback timer, and there are no DNS names."""
 _POLLING_FACTORS: Final = {
     "agents.services.constants.TICK_S": 1.0,
     "agents.services.constants.LISTING_INTERVAL_S": 2.5,
-    "agents.balancer.constants.SYNC_TICK_S": 1.0,
-    "agents.balancer.constants.DECISION_INTERVAL_S": 2.0,
     "agents.balancer.constants.ROUTINE_COUNT_PAUSE_S": 4.0,
     "agents.balancer.constants.URGENT_COUNT_PAUSE_S": 2.0,
     "agents.gateway.constants.ANNOUNCE_INTERVAL_S": 0.75,
@@ -145,7 +143,7 @@ class _FixedServiceFile:
 
     def __init__(self, *_: object) -> None:
         self.configs = current_host().host.datacenter.services
-        self.watcher = SimpleNamespace(close=lambda: None)
+        self.watcher = SimpleNamespace(close=lambda: None, has_change=False, wait_for_event=asyncio.Event().wait)
 
     async def reload_if_due(self, *_: object) -> None:
         """The file never changes."""

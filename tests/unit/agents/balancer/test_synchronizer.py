@@ -17,6 +17,7 @@ from rocinante.agents.services import constants as service_constants
 from rocinante.agents.services import shared_status
 from rocinante.agents.services.saved_state import StateDatabase
 from rocinante.backends.backend_record import PASSED, CheckOutcome, CheckResult
+from rocinante.backends.constants import CONNECTION_SETTLE_S
 from rocinante.backends.pool import CheckKind, Instant
 from rocinante.backends.records import CONNTRACK_AGENT, IPVS_AGENT
 from rocinante.backends.settings import BackendConfig, Protocol, ServiceConfig
@@ -40,7 +41,7 @@ class Gateway(Surroundings):
         self.follower.view = ServiceView(is_loaded=True, is_current=True)
         self.database = database
         self.plane = FakePlane()
-        self.scanned_counts = None
+        self.take_scanned_counts = None
         self.idle_times = {}
         self.now_s = time.monotonic()
         monkeypatch.setattr(service_constants, "LISTING_INTERVAL_S", 3600)
@@ -54,7 +55,7 @@ class Gateway(Surroundings):
         async with self.run(A, B, rules=rules, **settings) as monitor:
             self.monitor = monitor
             sync = DataPlaneSynchronizer(
-                self.plane, self.database, lambda: self.now_s, lambda _: self.scanned_counts, lambda: self.idle_times
+                self.plane, self.database, lambda: self.now_s, self.take_scanned_counts, lambda: self.idle_times
             )
             with closing(sync) as self.sync:
                 self.sync.set_services({"web": BalancedService(monitor, rules)})
@@ -63,6 +64,7 @@ class Gateway(Surroundings):
 
     async def step(self, seconds=0.0):
         self.now_s += seconds
+        self.sync.request_verification()
         await self.sync.step()
 
     async def declare_dead(self, backend):
@@ -454,16 +456,73 @@ async def test_start_during_an_outage_keeps_rules_that_may_use_standbys(gateway)
 
 @on_event_loop
 async def test_counts_of_a_scan_replace_the_routine_count(gateway):
+    scans = []
+    gateway.take_scanned_counts = lambda _plan: scans.pop() if scans else None
     async with gateway.start():
-        await gateway.step(10)
-        await gateway.step(10)
-        own_counts = []
-        gateway.plane.hooks["count"] = lambda: own_counts.append(gateway.now_s)
-        gateway.scanned_counts = {"web": {A: 7}}
-        for _ in range(5):
-            await gateway.step(0.75 * constants.ROUTINE_COUNT_PAUSE_S)
-        assert gateway.sync.counts == {"web": {A: 7}}
-        assert not own_counts
+        own_counts = gateway.plane.calls["count"]
+        for count in range(1, 6):
+            await gateway.step(10)
+            scans.append({"web": {A: count}})
+            await gateway.step()
+            assert gateway.sync.counts == {"web": {A: count}}
+        assert gateway.plane.calls["count"] == own_counts
+        await gateway.step(constants.COUNT_PAUSE_S_MAX)
+        assert gateway.plane.calls["count"] == own_counts + 1
+
+
+@on_event_loop
+async def test_requested_count_waits_for_no_scan(gateway):
+    gateway.take_scanned_counts = lambda _plan: None
+    async with gateway.start():
+        gateway.plane.flows[A] = 3
+        gateway.sync.request_count()
+        await gateway.step(constants.ROUTINE_COUNT_PAUSE_S)
+        assert gateway.sync.counts == {"web": {A: 3}}
+        gateway.plane.flows[A] = 4
+        await gateway.step(constants.ROUTINE_COUNT_PAUSE_S)
+        assert gateway.sync.counts == {"web": {A: 3}}
+
+
+@on_event_loop
+async def test_count_of_a_drained_backend_waits_for_no_scan(gateway):
+    gateway.take_scanned_counts = lambda _plan: None
+    async with gateway.start():
+        await gateway.set_states({A: DRAINING})
+        await gateway.step()
+        await gateway.step(1)
+        gateway.plane.flows[A] = 3
+        await gateway.step(constants.ROUTINE_COUNT_PAUSE_S)
+        assert gateway.sync.counts == {"web": {A: 3}}
+
+
+@on_event_loop
+async def test_next_step_is_due_only_for_pending_work(gateway):
+    gateway.take_scanned_counts = lambda _plan: None
+    async with gateway.start():
+        sync = gateway.sync
+        assert sync.due_s == gateway.now_s + constants.COUNT_PAUSE_S_MAX
+        sync.request_verification()
+        assert sync.due_s == gateway.now_s + constants.VERIFY_INTERVAL_S
+        await gateway.step(1)
+        await gateway.set_states({A: DRAINING})
+        await sync.step()
+        assert sync.due_s == gateway.now_s + CONNECTION_SETTLE_S
+
+
+@pytest.mark.parametrize("operation", ["apply", "cut"])
+@on_event_loop
+async def test_failed_operation_is_due_again(gateway, operation):
+    async with gateway.start():
+        await gateway.step(1)
+        gateway.plane.failing.add(operation)
+        await gateway.set_states({A: DISABLED})
+        await gateway.sync.step()
+        for _ in range(4):
+            calls = gateway.plane.calls[operation]
+            assert gateway.sync.due_s == gateway.now_s + constants.VERIFY_INTERVAL_S
+            gateway.now_s = gateway.sync.due_s
+            await gateway.sync.step()
+            assert gateway.plane.calls[operation] == calls + 1
 
 
 @on_event_loop

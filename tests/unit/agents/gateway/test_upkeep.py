@@ -1,11 +1,14 @@
 """Tests which return addresses a gateway knows, and when it resets a client. The time is virtual."""
 
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from rocinante.agents.balancer.reachability import DISPUTED
+from rocinante.agents.balancer.readiness import BgpState
 from rocinante.agents.gateway import system_queries
+from rocinante.agents.gateway.constants import UNLINKED_QUERY_INTERVAL_S
 from rocinante.flows import TcpState
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from tests.support.conntrack_entries import entry
@@ -135,3 +138,33 @@ def test_routed_gateway_has_no_authority_while_its_service_is_withdrawn(tmp_path
         gateway.gets_responses = gets_responses
         gateway.run(2 if gateway.serving.state.attracts_clients else 10)
         assert gateway.replication.is_withdrawn != gets_responses
+
+
+def test_gateway_without_links_asks_for_them_rarely_but_before_a_reset(tmp_path):
+    host = Gateway(tmp_path)
+    host.segments = [SEGMENT]
+    host.list_links = mock.Mock(return_value=[])
+    host.run(34)
+    assert host.list_links.call_count <= 34 / UNLINKED_QUERY_INTERVAL_S + 1
+    host.run(10)
+    assert host.resets
+    host.resets.clear()
+    host.list_links.return_value = [LinkView("dc2", "dc2", LinkState.DOWN)]
+    host.run(2)
+    assert not host.resets
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"drops_requests": True}, {"gets_responses": False}, {"bgp": BgpState.STOPPED}, {"reported": ["198.51.100.99"]}],
+    ids=str,
+)
+def test_upkeep_requests_a_decision_only_after_a_change(tmp_path, changes):
+    host = RoutedGateway(tmp_path)
+    host.run(10)
+    host.upkeep.on_change = mock.Mock()
+    host.run(10)
+    host.upkeep.on_change.assert_not_called()
+    vars(host).update(changes)
+    host.run(3)
+    host.upkeep.on_change.assert_called()
