@@ -96,9 +96,16 @@ class LeaderState(RoleState):
                 return
             self._abort_transfer()
             self.successors.on_election_timeout()
-        if self.heartbeat_elapsed >= self._heartbeat_interval_ticks and not self.rotation.holding:
+        if self._ticks_until_heartbeat <= 0 and not self.rotation.holding:
             self.heartbeat_elapsed = 0
             self.heartbeat_due = True
+
+    @property
+    def _ticks_until_heartbeat(self) -> int:
+        """A leader without peers never sends one, so that it can sleep."""
+        if not self.replication.peers:
+            return self.node.options.election_ticks
+        return self._heartbeat_interval_ticks - self.heartbeat_elapsed
 
     @property
     def _heartbeat_interval_ticks(self) -> int:
@@ -399,11 +406,7 @@ class LeaderState(RoleState):
             return 0
         if node.log.persisted < node.log.commit:
             return 0
-        options = node.options
-        return (
-            min(self._heartbeat_interval_ticks - self.heartbeat_elapsed, options.election_ticks - node.election_elapsed)
-            - 1
-        )
+        return min(self._ticks_until_heartbeat, node.options.election_ticks - node.election_elapsed) - 1
 
     @property
     def has_deferred_peers(self) -> bool:

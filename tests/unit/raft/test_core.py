@@ -206,6 +206,16 @@ def test_responsive_peer_stays_active_across_quorum_checks() -> None:
         cluster.stabilize()
 
 
+def test_leader_without_peers_sleeps_through_its_heartbeats() -> None:
+    cluster = InMemoryCluster([1], options=RaftOptions(heartbeat_ticks=5, election_ticks=40))
+    cluster.elect(1)
+    idle_ticks = []
+    for _ in range(80):
+        cluster.tick(1)
+        idle_ticks.append(cluster.nodes[1].raft.idle_ticks)
+    assert max(idle_ticks) == 39
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_batched_idle_ticks_match_single_ticks(seed: int) -> None:
