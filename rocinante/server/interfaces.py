@@ -207,6 +207,20 @@ class NodeStatus:
         return next((peer.member for peer in self.peers if peer.member.id == self.leader), None)
 
 
+class NodeSummary(NamedTuple):
+    """The fields are those of `NodeStatus`."""
+
+    id: int
+    cluster: str
+    cluster_id: int
+    datacenter: str
+    role: str
+    term: int
+    leader: int
+    leader_endpoint: str
+    """The leader's IP:PORT, or "" if it is unknown."""
+
+
 class SnapshotInfo(NamedTuple):
     index: int  # type: ignore[assignment]  # hides tuple.index
     term: int
@@ -586,6 +600,9 @@ class NodeInterface(Protocol):
         or ResourceExhausted."""
 
     def status(self) -> NodeStatus: ...
+
+    def summary(self) -> NodeSummary:
+        """Returns the part of the status that responses need. It is much cheaper."""
 
     def members(self) -> tuple[tuple[ClusterMember, ...], bool]:
         """Returns all members, and whether a membership change is in progress."""

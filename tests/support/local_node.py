@@ -34,6 +34,7 @@ from rocinante.server.interfaces import (
     ClusterMember,
     LogEntrySummary,
     NodeStatus,
+    NodeSummary,
     ObservedPeerStatus,
     ProposalOutcome,
     ReadPoint,
@@ -323,6 +324,13 @@ class LocalNode:
     @watch_events_max.setter
     def watch_events_max(self, entries: int) -> None:
         self._hub.entries_max = entries
+
+    def summary(self) -> NodeSummary:
+        status = self.status()
+        leader = status.leader_member()
+        return NodeSummary(
+            *(getattr(status, name) for name in NodeSummary._fields[:-1]), leader.endpoint if leader else ""
+        )
 
     def status(self) -> NodeStatus:
         role = "not_ready" if self._not_ready_reason or not self._grpc_enabled else "follower"

@@ -109,7 +109,7 @@ class BackendDirectory:
 
     def _note_intents(self, keys: Sequence[bytes]) -> None:
         state = self._node.state
-        status = self._node.status()
+        status = self._node.summary()
         flows = state.get_flows(keys, INCLUDE_EXPIRED)
         logged_ms = max([state.now_ms, *(times_ms(flow.value)[1] for flow in flows if flow)])
         cluster_ms = self._node.now_ms() if status.leader == status.id else logged_ms
@@ -125,7 +125,7 @@ class BackendDirectory:
 
     def refresh(self) -> None:
         """Updates `latest`, `failovers_at_risk` and the alerts, and once a minute the history of the sessions."""
-        if not (has_leader := self._node.status().leader):
+        if not (has_leader := self._node.summary().leader):
             self.silent_services.note_outage()
         if (now_s := self._monotonic()) >= self._refresh_due_s:
             if has_leader:
@@ -271,7 +271,7 @@ class BackendDirectory:
         with self.feed.open_index() as index:
             item = index.services.get(abbreviate_service(service))
             return (
-                explain_stranding(item, self._node.status().datacenter, addresses, self._node.now_ms()) if item else ""
+                explain_stranding(item, self._node.summary().datacenter, addresses, self._node.now_ms()) if item else ""
             )
 
     def _describe_services(self, query: _Query) -> list[ServiceStatus]:
@@ -303,7 +303,7 @@ class BackendDirectory:
         node = self._node
         imports = dict(node.state.imports)
         return NodeKnowledge(
-            node.status().datacenter,
+            node.summary().datacenter,
             node.now_ms(),
             node.links.link_statuses(),
             {name for name, progress in imports.items() if progress.source_ms},

@@ -23,6 +23,7 @@ from rocinante.server.interfaces import (
     ClusterMember,
     LogEntrySummary,
     NodeStatus,
+    NodeSummary,
     NodeWatch,
     ProposalOutcome,
     ReadPoint,
@@ -402,6 +403,23 @@ class Node:
             local_stall=self.health.verdict.local_stall,
             awaits_first_read=self.health.awaits_first_read,
             tls_outage=self.tls.outage if self.tls else "",
+        )
+
+    def summary(self) -> NodeSummary:
+        status, own = self.replica.driver.published.status, self.node_config
+        if status.leader == own.id:
+            endpoint = ClusterMember(own.id, own.name, own.address, own.port, own.rest).endpoint
+        else:
+            endpoint = next((member.endpoint for member in self.members()[0] if member.id == status.leader), "")
+        return NodeSummary(
+            id=own.id,
+            cluster=self.config.name,
+            cluster_id=self.identity.cluster_id,
+            datacenter=self.config.datacenter,
+            role=status.role.public_name,
+            term=status.term,
+            leader=status.leader,
+            leader_endpoint=endpoint,
         )
 
     def _collect_alarms(self) -> Iterator[str]:

@@ -4,10 +4,9 @@ A service registers ordinary functions under the method names of its definition 
 `GrpcContext` and the parsed request, and returns the response or raises `RocinanteError`. A streaming handler writes
 its responses to the context. Dispatch, authorization and error handling are in `router.py`.
 
-Every response reports the leader in its trailing metadata as `rocinante-leader: IP:PORT`. `NodeInterface.status()`
-builds the full cluster status, which is too expensive to do per call, so `LeaderStatusCache` calls it at most once
-every `LEADER_CACHE_AGE_S_MAX`. Clients treat the leader as a hint: a value that is 50 ms old costs at most one
-forwarded request."""
+Every response reports the leader in its trailing metadata as `rocinante-leader: IP:PORT`. `LeaderStatusCache`
+reads it at most once every `LEADER_CACHE_AGE_S_MAX`. Clients treat the leader as a hint: a value that is 50 ms old
+costs at most one forwarded request."""
 
 import asyncio
 import logging
@@ -39,7 +38,7 @@ from rocinante.server.api.handlers.context import POLL_INTERVAL_S, parse_session
 from rocinante.server.auth.permissions import RequiredPermission
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
-from rocinante.server.interfaces import NodeInterface, NodeStatus, ProposalOutcome, ReadPoint, SessionRequestId
+from rocinante.server.interfaces import NodeInterface, NodeSummary, ProposalOutcome, ReadPoint, SessionRequestId
 from rocinante.state.command import CommandKind, wrap_with_auth_revision
 
 Handler = Callable[["GrpcContext", Any], Awaitable[Message | bytes | None]]
@@ -401,10 +400,10 @@ class LeaderStatusCache:
         self._node = node
         self._now_s = now_s
         self._read_at_s = float("-inf")
-        self._status: NodeStatus | None = None
+        self._status: NodeSummary | None = None
         self._metadata: Metadata = ()
 
-    def status(self) -> NodeStatus:
+    def status(self) -> NodeSummary:
         now_s = self._now_s()
         if self._status is None or now_s - self._read_at_s > constants.LEADER_CACHE_AGE_S_MAX:
             return self._refresh(now_s)
@@ -425,9 +424,8 @@ class LeaderStatusCache:
         self._refresh(self._now_s())
         return self._metadata
 
-    def _refresh(self, now_s: float) -> NodeStatus:
-        status = self._node.status()
-        leader = status.leader_member()
+    def _refresh(self, now_s: float) -> NodeSummary:
+        status = self._node.summary()
         self._status, self._read_at_s = status, now_s
-        self._metadata = () if leader is None else ((LEADER_METADATA_KEY, leader.endpoint),)
+        self._metadata = ((LEADER_METADATA_KEY, status.leader_endpoint),) if status.leader_endpoint else ()
         return status

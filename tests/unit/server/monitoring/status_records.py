@@ -52,6 +52,9 @@ class StatusNode:
     def now_ms(self) -> int:
         return START_MS + round(1000 * self.now_s)
 
+    def summary(self) -> Any:
+        return self.status()
+
     def status(self) -> Any:
         return SimpleNamespace(id=1, leader=1 if self.is_leader else 2, datacenter="dc1")
 
