@@ -91,6 +91,9 @@ class Connection:
 
     _parse_endpoints = staticmethod(parse_endpoints)
 
+    last_confirmation = "", -inf
+    """The node of the last timely `read_linearizable`, and the monotonic time at which that began."""
+
     def __init__(
         self,
         endpoints: str | Iterable[str] | None,
@@ -183,6 +186,22 @@ class Connection:
         return self._run_with_retries(
             method, request, RetryingCall(self.caller, self.caller.deadline(timeout_s), is_once=is_once)
         )
+
+    def read_linearizable[Q, R](
+        self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None, *, is_once: bool = False
+    ) -> R:
+        """Like `read`, for a request that only a node with all earlier writes completes. It spares a lag check."""
+
+        def send(attempt: AttemptParams) -> R:
+            started_s = time.monotonic()
+            response = self.transport.call(method, request, attempt)
+            if time.monotonic() - started_s < constants.LAG_CHECK_TIMEOUT_S:
+                self.last_confirmation = attempt.endpoint, started_s
+            return response
+
+        call = RetryingCall(self.caller, self.caller.deadline(timeout_s), is_once=is_once)
+        self.discover(call.deadline)
+        return call.run(send)
 
     def write[Q, R](self, method: ClientMethod[Q, R], request: Q, timeout_s: Timeout = None) -> R:
         """Makes a call that must be applied only once. Retries are deduplicated by a request ID in the client's

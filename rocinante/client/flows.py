@@ -498,7 +498,8 @@ class FlowTableClient(CommonFlows):
             return FlowLookupResult(flow_pb2.PackedFlows(), 0, 0)
         request = flow_pb2.GetFlowsRequest(packed_keys=packed_keys, consistency=_consistency_to_pb(stale))
         if endpoint is None:
-            response = self._connection.read(FLOW_GET, request, timeout_s, is_once=is_once)
+            read = self._connection.read if stale else self._connection.read_linearizable
+            response = read(FLOW_GET, request, timeout_s, is_once=is_once)
         else:
             response = self._connection.query_node(FLOW_GET, request, endpoint, timeout_s)
         return FlowLookupResult(response.packed, response.index, response.age_ms, response.now_ms)

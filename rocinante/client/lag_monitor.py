@@ -2,7 +2,7 @@
 
 A silent stream may be idle or stale, and a stream that is behind may only have a slow reader. The monitor therefore
 examines the node: one that completes a linearizable read in time has all earlier writes. A heartbeat reports such a
-read, so the monitor sends its own only while the stream has no recent heartbeat.
+read, and the client's own lookups of flows are such reads. The monitor sends its own only if neither is recent.
 
 The stream moves only to a node that has just passed the same check, so it stays in place while the whole cluster is
 slow. The random interval between checks keeps the clients of a node from moving at once.
@@ -103,6 +103,9 @@ class LagMonitor:
             due_s = checked_s + self._connection.caller.rng.uniform(*constants.LAG_CHECK_INTERVAL_RANGE_S)
             if stopped.wait(due_s - time.monotonic()) or self._stream.is_closed():
                 return
+            endpoint, confirmed_s = self._connection.last_confirmation
+            if endpoint == self._stream.endpoint and not self.avoided_node:
+                self.record_heartbeat(confirmed_s)
             if self._checked_s == checked_s:
                 self._checked_s = time.monotonic()
                 self._check_node()

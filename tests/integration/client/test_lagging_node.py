@@ -2,7 +2,7 @@
 
 import logging
 import threading
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
@@ -140,6 +140,28 @@ def test_watch_returns_to_a_lagging_leader_only_after_it_has_recovered(three_nod
             wait_until(lambda: watch.endpoint != leader)
             assert not is_on_leader_after_write()
         wait_until(is_on_leader_after_write)
+
+
+@pytest.mark.parametrize("stale", [False, True])
+def test_linearizable_lookups_replace_the_checks_of_their_node(three_nodes, monkeypatch, stale):
+    monkeypatch.setattr(constants, "LAG_CHECK_TIMEOUT_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr(constants, "LAG_CHECK_INTERVAL_RANGE_S", (0.01, 0.01))
+    rounds, checks = [], []
+    with Client(three_nodes.endpoints[0], discover=False) as client, client.flows.watch(snapshot=True) as watch:
+
+        def look_up_after_each_round(_is_current):
+            with suppress(Unavailable):  # the test has ended
+                client.flows.get_many([FLOW], stale=stale)
+            rounds.append(len(checks))
+
+        monkeypatch.setattr(watch.stream, "rebalance", look_up_after_each_round)
+        monkeypatch.setattr(lag_monitor.LagMonitor, "_check_node", lambda _: checks.append(None))
+        log_watch.monitor_watch_lag(watch)
+        threading.Thread(target=list, args=(watch,), daemon=True).start()
+        wait_until(lambda: watch.index)
+        first = len(rounds) + 1
+        wait_until(lambda: len(rounds) > first + 5)
+        assert rounds[first + 5] - rounds[first] == (5 if stale else 0)
 
 
 def test_haproxy_agent_reports_a_stale_watch(three_nodes, monkeypatch):
