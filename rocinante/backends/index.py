@@ -274,6 +274,7 @@ class ServiceIndex:
             for item, step in (self._listings.get(key), -1), (listing, 1):
                 if item is not None:
                     _add_count(self.datacenters, item[1], step)
+            self.revision += listing != self._listings.get(key)
             _set_or_remove(self._listings, key, listing)
 
     def _put_report_part(self, key: bytes, flow: StoredFlow | None) -> None:

@@ -18,6 +18,7 @@ from rocinante.backends.verdicts import (
     ServiceVerdict,
     choose_checkers,
     decode_verdict,
+    digest_backends,
     encode_verdict,
     verdict_flow,
 )
@@ -147,6 +148,7 @@ def _count_votes(
         flapping=frozenset(address for address, tally in service.backends.items() if tally.is_flapping),
         cookie_scopes=frozenset(sorted(service.cookie_scopes)[:COOKIE_SCOPES_MAX]),
         is_partitioned=_is_partitioned(service, datacenter, backends),
+        backends_digest=digest_backends([*service.backends, *service.get_listings()]),
     )
 
 

@@ -5,7 +5,8 @@ group, its *checkers*, check in every round. The others take turns, so a backend
 group of any size. An observer that the verdict does not mention checks in every round."""
 
 import heapq
-from collections.abc import Callable, Collection, Iterator, Mapping
+import zlib
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -52,6 +53,12 @@ class ServiceVerdict(NamedTuple):
     """The sum of `BackendEntry.idle_sessions` for each backend that has any."""
     is_partitioned: bool = False
     """Whether all observers of some other datacenter are silent, or have not responded to an agreed failure."""
+    backends_digest: int = 0
+    """The `digest_backends` of all backends that have a listing or are in a report, or 0 if it is unknown."""
+
+
+def digest_backends(addresses: Iterable[str]) -> int:
+    return zlib.crc32(" ".join(sorted(set(addresses))).encode()) or 1
 
 
 def choose_checkers(members: Mapping[int, Collection[int]]) -> dict[int, CheckGroup]:
@@ -76,6 +83,7 @@ def encode_verdict(service: str, datacenter: str, verdict: ServiceVerdict) -> li
     parts[0].response_wait_ms = verdict.response_wait_ms
     parts[0].sole_observer = verdict.sole_observer
     parts[0].is_partitioned = verdict.is_partitioned
+    parts[0].backends_digest = verdict.backends_digest
     return [
         FlowRecord(verdict_flow(service, datacenter, number), application_data=part.SerializeToString())
         for number, part in enumerate(parts)
@@ -134,4 +142,5 @@ def decode_verdict(service: str, datacenter: str, find_data: Callable[[bytes], b
         flapping=frozenset(message.flapping),
         idle_sessions={item.address: item.sessions for item in message.idle_sessions},
         is_partitioned=message.is_partitioned,
+        backends_digest=message.backends_digest,
     )

@@ -28,6 +28,7 @@ from rocinante.backends.pool import BackendPool
 from rocinante.backends.readiness import Readiness, describe_proxy
 from rocinante.backends.records import IPVS_AGENT, BalancerIdentity, parse_backend_address
 from rocinante.backends.settings import TCP_CHECK, BackendConfig, BackendName, Protocol, ServiceConfig
+from rocinante.backends.verdicts import digest_backends
 from rocinante.client.aio.bridge import run_in_greenlet
 from rocinante.errors import Reason, RocinanteError
 from rocinante.flows import Backend, FlowError
@@ -68,6 +69,8 @@ class BackendMonitor:
         self._saved_states = _format_states({})
         self._is_checked = False
         self._drained_elsewhere: set[str] = set()
+        self._queried_digest = 0
+        """The digest of all hosts' backends in the last query for standbys, or 0."""
         self._rounds = itertools.count()
         self._tasks: list[asyncio.Task[None]] = []
         self._discovery = BackendDiscovery(resolver, self._saved.addresses if self._saved else {})
@@ -251,12 +254,16 @@ class BackendMonitor:
         if not self._config.has_failover:
             self.pool.set_standbys(frozenset())
             return
+        own_digest = digest_backends(record.address for record in self.pool.list_own())
+        if self.pool.is_connected and own_digest == self.status.view.verdict.backends_digest == self._queried_digest:
+            return  # no host lists another backend
         api = self._store.client.backends
         with suppress(RocinanteError, FlowError):
             services = await run_in_greenlet(
                 lambda: api.list(self._config.name, sessions=False, stale=True, timeout_s=constants.STATES_WAIT_S)
             )
             statuses = [item for service in services for item in service.backends]
+            self._queried_digest = digest_backends(item.address for item in statuses)
             # The listing of a drained backend outlives the reports that say so.
             self._drained_elsewhere = {
                 item.address

@@ -585,7 +585,7 @@ class BalancerReport(_message.Message):
     def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ..., counts_connections: _Optional[bool] = ..., problem: _Optional[str] = ..., started_ms: _Optional[int] = ..., stopped_ms: _Optional[int] = ..., cookie_scopes: _Optional[_Iterable[int]] = ..., return_addresses: _Optional[_Iterable[str]] = ..., next_report_ms: _Optional[int] = ..., forget_after_ms: _Optional[int] = ..., host_marks: _Optional[_Iterable[int]] = ..., listeners: _Optional[int] = ..., service_count: _Optional[int] = ..., used_return_addresses: _Optional[_Iterable[str]] = ..., readiness: _Optional[_Union[BalancerReport.Readiness, _Mapping]] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
 
 class ServiceVerdict(_message.Message):
-    __slots__ = ("parts", "backends", "groups", "response_wait_ms", "sole_observer", "self_drained", "cookie_scopes", "flapping", "idle_sessions", "is_partitioned")
+    __slots__ = ("parts", "backends", "groups", "response_wait_ms", "sole_observer", "self_drained", "cookie_scopes", "flapping", "idle_sessions", "is_partitioned", "backends_digest")
     class Backend(_message.Message):
         __slots__ = ("address", "is_down", "holds_sessions", "revision", "is_watched")
         ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -625,6 +625,7 @@ class ServiceVerdict(_message.Message):
     FLAPPING_FIELD_NUMBER: _ClassVar[int]
     IDLE_SESSIONS_FIELD_NUMBER: _ClassVar[int]
     IS_PARTITIONED_FIELD_NUMBER: _ClassVar[int]
+    BACKENDS_DIGEST_FIELD_NUMBER: _ClassVar[int]
     parts: int
     backends: _containers.RepeatedCompositeFieldContainer[ServiceVerdict.Backend]
     groups: _containers.RepeatedCompositeFieldContainer[ServiceVerdict.CheckGroup]
@@ -635,4 +636,5 @@ class ServiceVerdict(_message.Message):
     flapping: _containers.RepeatedScalarFieldContainer[str]
     idle_sessions: _containers.RepeatedCompositeFieldContainer[ServiceVerdict.IdleSessions]
     is_partitioned: bool
-    def __init__(self, parts: _Optional[int] = ..., backends: _Optional[_Iterable[_Union[ServiceVerdict.Backend, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[ServiceVerdict.CheckGroup, _Mapping]]] = ..., response_wait_ms: _Optional[int] = ..., sole_observer: _Optional[int] = ..., self_drained: _Optional[_Iterable[str]] = ..., cookie_scopes: _Optional[_Iterable[int]] = ..., flapping: _Optional[_Iterable[str]] = ..., idle_sessions: _Optional[_Iterable[_Union[ServiceVerdict.IdleSessions, _Mapping]]] = ..., is_partitioned: _Optional[bool] = ...) -> None: ...
+    backends_digest: int
+    def __init__(self, parts: _Optional[int] = ..., backends: _Optional[_Iterable[_Union[ServiceVerdict.Backend, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[ServiceVerdict.CheckGroup, _Mapping]]] = ..., response_wait_ms: _Optional[int] = ..., sole_observer: _Optional[int] = ..., self_drained: _Optional[_Iterable[str]] = ..., cookie_scopes: _Optional[_Iterable[int]] = ..., flapping: _Optional[_Iterable[str]] = ..., idle_sessions: _Optional[_Iterable[_Union[ServiceVerdict.IdleSessions, _Mapping]]] = ..., is_partitioned: _Optional[bool] = ..., backends_digest: _Optional[int] = ...) -> None: ...

@@ -12,7 +12,7 @@ import pytest
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.services.saved_state import SavedBackends, StateDatabase
 from rocinante.backends.policy import choose_backend
-from rocinante.backends.verdicts import CheckGroup, ServiceVerdict
+from rocinante.backends.verdicts import CheckGroup, ServiceVerdict, digest_backends
 from rocinante.backends.votes import Vote
 from rocinante.errors import ResourceExhausted, Unavailable
 from rocinante.flows.session import listing_flow, session_flow
@@ -257,6 +257,24 @@ async def test_failover_uses_no_backend_that_all_its_listers_drain(world):
         assert await list_choices(draining_in_file=True) == {D}
         assert await list_choices() == {D}, "its listers have forgotten it, but its listing remains"
         assert await list_choices(gets_new_sessions=True) == {C, D}
+
+
+@on_event_loop
+async def test_standbys_are_queried_only_while_another_host_may_list_other_backends(world):
+    async def is_queried(*backends, is_current=True):
+        statuses = [SimpleNamespace(address=str(item), draining_in_file=False) for item in backends]
+        query = world.store.client.backends.list = mock.Mock(return_value=[SimpleNamespace(backends=statuses)])
+        world.show(verdict=ServiceVerdict(backends_digest=digest_backends(map(str, backends))), is_current=is_current)
+        await asyncio.sleep(0)
+        await monitor._find_standbys()
+        return query.called
+
+    world.store.client = mock.Mock(**{"backends.list.return_value": []})
+    async with world.run(A, has_failover=True) as monitor:
+        assert [await is_queried(A), await is_queried(A)] == [True, False]
+        assert await is_queried(A, is_current=False)
+        assert [await is_queried(A, C), await is_queried(A, C)] == [True, True]
+        assert [await is_queried(A), await is_queried(A)] == [True, False]
 
 
 @on_event_loop

@@ -6,10 +6,10 @@ import pytest
 
 from rocinante.backends import constants
 from rocinante.backends.verdict_planner import VerdictPlanner
-from rocinante.backends.verdicts import CheckGroup, ServiceVerdict, encode_verdict, verdict_flow
+from rocinante.backends.verdicts import CheckGroup, ServiceVerdict, digest_backends, encode_verdict, verdict_flow
 from rocinante.backends.votes import RECONNECT_WAIT_MS, REPORT_SILENT_MS, BackendVerdict
 from rocinante.flows.timeouts import NO_DEADLINE
-from tests.unit.server.monitoring.status_records import DEAD, PASSING, UP, WAIT_S, A, StatusNode
+from tests.unit.server.monitoring.status_records import DEAD, PASSING, UP, WAIT_S, A, B, C, StatusNode
 
 RENEWAL_S = constants.VERDICT_RENEWAL_MS / 1000
 
@@ -23,9 +23,20 @@ def test_verdict_exists_only_while_the_service_has_an_observer(node):
     node.report(1, {A: UP}, check_timeout_ms=0)
     assert node.get_verdict() is None
     node.report(1, {A: UP})
-    assert node.get_verdict() == ServiceVerdict(response_wait_ms=3000, sole_observer=1)
+    assert node.get_verdict() == ServiceVerdict(
+        response_wait_ms=3000, sole_observer=1, backends_digest=digest_backends([A])
+    )
     node.report(1, {A: UP}, check_timeout_ms=0)
     assert node.get_verdict() is None
+
+
+def test_digest_covers_the_backends_of_reports_and_listings(node):
+    node.report(1, {A: UP})
+    node.report(2, {A: UP, B: UP})
+    node.publish()
+    assert node.get_verdict().backends_digest == digest_backends([A, B])
+    node.list_backend(C)
+    assert node.get_verdict().backends_digest == digest_backends([A, B, C])
 
 
 def test_unchanged_verdict_is_written_only_to_renew_it(node):
