@@ -10,16 +10,19 @@
 - the *successors* have a usable backend, and reach those of the lost balancers. They are the ready balancers of the
   same datacenter, or else those of the others.
 
+A path that the gateways' probes have not tested is no fault, and no reason for an alert: an older agent has no probes,
+and a firewall may block them. The result names it, so that it does not read as one that works.
+
 Each report is indexed once. The loss of a host then costs only as much as its own reports."""
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
-from itertools import chain, islice
+from itertools import chain, islice, tee
 from typing import Final, NamedTuple
 
 from rocinante.backends.evacuation.records import MoveRecord, RecordRole
-from rocinante.backends.failover_members import Member, format_age
+from rocinante.backends.failover_members import Member, describe_untested, format_age
 from rocinante.backends.votes import Vote
 from rocinante.formats.backends import BackendStatus
 from rocinante.formats.evacuation import MoveAction, MoveOutcome, TrafficMove
@@ -91,7 +94,8 @@ def summarize(services: Sequence[ServiceFailover], without: Collection[str] = ()
     outcome = find_worst(item.outcome for _, item in scenarios)
     if outcome is FailoverOutcome.SAFE:
         subject = ",".join(without) or "every balancer"
-        return f"{subject} can be taken over" if scenarios else "no balancer reports on a service"
+        untested = next((f"; {describe_untested(item.untested)}" for _, item in scenarios if item.untested), "")
+        return f"{subject} can be taken over{untested}" if scenarios else "no balancer reports on a service"
     name, worst = next(pair for pair in scenarios if pair[1].outcome is outcome)
     if outcome is FailoverOutcome.UNKNOWN:  # the causes apply to every loss
         others = sum(service.outcome is not FailoverOutcome.SAFE for service in services) - 1
@@ -146,6 +150,7 @@ class _Findings:
     """The number of connections that would be lost even without a fault, by cause."""
     gaps: list[str] = field(default_factory=list)
     """Why no balancer is meant to take over."""
+    untested: list[str] = field(default_factory=list)
     successors: dict[int, _Site] = field(default_factory=dict)
 
 
@@ -237,9 +242,12 @@ class _Fleet:
         result = "; ".join(list(dict.fromkeys(causes))[:_CAUSES_MAX]) or self._describe_success(
             loss.members, counts, verification
         )
+        untested = tuple(dict.fromkeys(findings.untested))[:_CAUSES_MAX]
+        if untested and outcome is FailoverOutcome.SAFE:
+            result += f"; {describe_untested(untested)}"
         successors = sum(len(site.ready) for site in sites) - lost_ready
         return FailoverScenario(
-            loss.place, loss.datacenter, bool(loss.datacenters), outcome, result, names, successors, *counts
+            loss.place, loss.datacenter, bool(loss.datacenters), outcome, result, names, successors, *counts, untested
         )
 
     def _examine(
@@ -266,8 +274,11 @@ class _Fleet:
             failing = _take((site.failing.get(address, ()) for site in successors), lost, 1)
             faults += [f"{item} cannot use the backend {address}" for item in failing]
         for member in members:
-            remaining = (item for site in successors for item in site.ready if item not in lost)
-            faults += islice(member.list_path_faults(remaining), 1)
+            # Two lazy iterators, because a proxy reads neither, and its service may have thousands of successors.
+            remaining = tee(item for site in successors for item in site.ready if item not in lost)
+            blocked = list(islice(member.list_path_faults(remaining[0]), 1))
+            faults += blocked
+            found.untested += () if blocked else islice(member.list_untested_paths(remaining[1]), _CAUSES_MAX)
         if not successors:
             faults += map(Member.describe_state, _take((site.unavailable for site in sites.values()), lost))
             evacuated = _take((site.evacuated for site in sites.values()), lost)

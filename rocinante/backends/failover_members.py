@@ -77,6 +77,18 @@ class Member:
             if any(hash_return_address(address) in fault.successors for address in item.return_addresses):
                 yield f"{item} could not continue the connections of {self}: {fault.reason}".removesuffix(": ")
 
+    def list_untested_paths(self, successors: Iterable[Member]) -> Iterator[str]:
+        """Yields each path that these balancers need to continue its flows, and that has not passed its probes.
+        Only gateways have probes. The active gateway of a pair tests their return address for both."""
+        has_own_flows = bool(self.return_addresses) and self.own_state[0] is BalancerState.ACTIVE
+        passed = self.readiness.passed_successors
+        for item in successors if self.status.kind == _KERNEL_KINDS[records.CONNTRACK_AGENT] else ():
+            if not item.readiness.has_passed_forward_probe:
+                yield f"the forwarding of {item}"
+            addresses = set(item.return_addresses).difference(self.return_addresses)
+            if has_own_flows and any(hash_return_address(address) not in passed for address in addresses):
+                yield f"the path from {item} to the backends of {self}"
+
     def describe_state(self) -> str:
         state, reason = self.status.state, self.status.reason
         if state is BalancerState.FAILED:
@@ -160,6 +172,10 @@ def _find_state(balancer: Balancer, needs: _StandbyNeeds, now_ms: int) -> tuple[
         if (readiness.takeover_group, report.return_addresses) not in needs.attended:
             return BalancerState.FAILED, "neither it nor a peer with its settings holds the virtual addresses"
     return readiness.state, readiness.reason
+
+
+def describe_untested(paths: Iterable[str]) -> str:
+    return f"not tested: {', '.join(paths)}"
 
 
 def format_age(move: TrafficMove, now_ms: int) -> str:

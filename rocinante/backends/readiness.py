@@ -1,6 +1,7 @@
 """What a balancer reports about its ability to take over from the others, and to be replaced by them."""
 
 import zlib
+from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from rocinante.backends.evacuation.window import TrafficWindow
@@ -10,7 +11,8 @@ from rocinante.pb.v1 import backend_pb2 as pb
 _REASON_BYTES_MAX: Final = 200
 _LAGGING_LINKS_MAX: Final = 3
 _BLOCKED_SUCCESSORS_MAX: Final = 16
-"""These limits leave room for an entry in each part of a report."""
+"""These limits leave space for an entry in each part of a report."""
+_HASH_BYTES: Final = 4
 _ROUTED_INDEX: Final = 6
 
 
@@ -34,6 +36,17 @@ class PathFault(NamedTuple):
     """The hashes of their return addresses."""
     reason: str = ""
     """The cause and the remedy for one of them."""
+
+
+class PathResults(dict[str, PathFault]):
+    """A gateway's path faults by service. A path that has neither a fault nor passed its probes is untested."""
+
+    def __init__(
+        self, faults: Iterable[tuple[str, PathFault]] = (), passed: Mapping[str, tuple[int, ...]] = frozendict()
+    ) -> None:
+        super().__init__(faults)
+        self.passed = passed
+        """`Readiness.passed_successors` for each service."""
 
 
 def hash_return_address(address: str) -> int:
@@ -70,6 +83,10 @@ class Readiness(NamedTuple):
     has_stale_probes: bool = False
     """Whether its `path_fault` may be older than the move."""
     path_fault: PathFault = PathFault()
+    passed_successors: tuple[int, ...] = ()
+    """The hashes of the other return addresses whose gateways have shown that they could continue this one's flows."""
+    has_passed_forward_probe: bool = False
+    """Whether a gateway has forwarded its own test packets in each address family of the service."""
 
 
 NOT_REPORTED: Final = Readiness()
@@ -93,7 +110,11 @@ def encode_readiness(readiness: Readiness) -> pb.BalancerReport.Readiness | None
     fields["window"] = readiness.window._asdict() if readiness.window.time_ms else None
     fault = fields.pop("path_fault")
     fields["blocked_successors"] = fault.successors[:_BLOCKED_SUCCESSORS_MAX]
-    fields["path_fault"] = fault.reason[: max(_REASON_BYTES_MAX - len(reason), 0)]  # both reasons share the room
+    # Both reasons and the passed successors share one limit. A successor that is omitted reads as untested.
+    free_bytes = max(_REASON_BYTES_MAX - len(reason), 0)
+    fields["path_fault"] = fault.reason[:free_bytes]
+    free_bytes -= len(fields["path_fault"])
+    fields["passed_successors"] = readiness.passed_successors[: free_bytes // _HASH_BYTES]
     return pb.BalancerReport.Readiness(**fields)
 
 
@@ -115,6 +136,8 @@ def decode_readiness(message: pb.BalancerReport.Readiness) -> Readiness:
         LeftOut._make(getattr(message.left_out, name) for name in LeftOut._fields),
         has_stale_probes=message.has_stale_probes,
         path_fault=PathFault(tuple(message.blocked_successors), message.path_fault),
+        passed_successors=tuple(message.passed_successors),
+        has_passed_forward_probe=message.has_passed_forward_probe,
         is_evacuated=message.is_evacuated,
         move_id=message.move_id,
         move_phase=message.move_phase,

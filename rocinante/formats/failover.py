@@ -90,6 +90,9 @@ class FailoverScenario:
     kept: Annotated[int | None, "The connections or sessions that would continue"] = None
     lost: Annotated[int | None, "Those that Rocinante could fail to keep"] = None
     lost_with_backends: Annotated[int | None, "Those whose backends only the lost datacenter lists"] = None
+    untested: Annotated[
+        tuple[str, ...], "Up to three paths that the successors need, and that no probe has tested, for display"
+    ] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from rocinante.agents.balancer.serving import Serving, ServingState, get_ip_version
-from rocinante.backends.readiness import LeftOut, PathFault, Readiness
+from rocinante.agents.balancer.serving import UNKNOWN, Finding, Outcome, Serving, ServingState, get_ip_version
+from rocinante.backends.readiness import LeftOut, PathFault, PathResults, Readiness
 from rocinante.backends.settings import ServiceConfig
 from rocinante.formats.failover import BalancerState
 
@@ -55,9 +55,11 @@ class TakeoverFacts(NamedTuple):
     """The zone of the flows that it replicates (`--group`)."""
     sync_delay_ms: int = 0
     left_out: Mapping[str, LeftOut] = {}
-    path_faults: Mapping[str, PathFault] = {}
+    paths: PathResults = PathResults()
     """Both are by service."""
     has_stale_probes: bool = False
+    passage: Finding = UNKNOWN
+    """The result of its forward probe."""
 
 
 def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConfig, rules_problem: str) -> Readiness:
@@ -77,7 +79,9 @@ def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConf
         sync_delay_ms=facts.sync_delay_ms,
         left_out=facts.left_out.get(config.name, LeftOut()),
         has_stale_probes=facts.has_stale_probes,
-        path_fault=facts.path_faults.get(config.name, PathFault()),
+        path_fault=facts.paths.get(config.name, PathFault()),
+        passed_successors=facts.paths.passed.get(config.name, ()),
+        has_passed_forward_probe=all(facts.passage.select(version).outcome is Outcome.PASSED for version in versions),
     )
 
 

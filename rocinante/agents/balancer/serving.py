@@ -16,7 +16,8 @@ An evacuated host keeps its state. Its routes lose against those of every gatewa
 fails `/ready`, which lowers its VRRP priority. The traffic therefore returns to it if all others die, without a
 decision that would need the cluster.
 
-A finding that is unknown changes nothing: it neither ends a fault, nor withdraws a host that serves."""
+A finding that is unknown changes nothing: it neither ends a fault, nor withdraws a host that serves. A host that
+is untestable serves, and its reports state that it is not tested (readiness.py)."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -28,6 +29,8 @@ class Outcome(Enum):
     """The members are ordered from the best to the worst."""
 
     PASSED = auto()
+    UNTESTABLE = auto()
+    """The test cannot give a result on this host, so waiting for one would keep a working host from serving."""
     UNKNOWN = auto()
     FAILED = auto()
 
@@ -58,6 +61,7 @@ class Finding:
 
 
 PASSED: Final = Finding(Outcome.PASSED)
+UNTESTABLE: Final = Finding(Outcome.UNTESTABLE)
 UNKNOWN: Final = Finding(Outcome.UNKNOWN)
 
 
@@ -68,7 +72,7 @@ class FlowCopies(Enum):
     """It has not received them since it booted."""
     OUTDATED = auto()
     """Its agent was absent, and has not caught up. It keeps its clients, because no other gateway has the flows that
-    have begun here meanwhile."""
+    have begun here during that absence."""
     RECEIVED = auto()
     """An outage of the cluster does not change this. A gateway cannot know whether the others share the outage, and
     moving its traffic would break the flows that have begun since."""

@@ -9,15 +9,17 @@ A working firewall also drops packets, by their source, port or rate. A drop the
 - The packets imitate flows that have been *served*, here or at another gateway. A kind passes if any of them passes.
 - Without such flows, they come from an invented client. An allowlist would refuse it, so only its responses count.
 - Requests and new connections are no fault while the host forwards the first packets of real clients.
-- Once a new connection has passed, no other is tried until the firewall changes. It would use up a rate limit."""
+- Once a new connection has passed, no other is tried until the firewall changes. It would use up a rate limit.
+
+The host has passed only if all three kinds have. With neither that result nor a drop that counts, it is untestable."""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from enum import StrEnum
 from itertools import islice
 from math import inf
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
-from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding, Outcome, get_ip_version
+from rocinante.agents.balancer.serving import PASSED, UNKNOWN, UNTESTABLE, Finding, Outcome, get_ip_version
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.layout import DST_NAT, SEEN_REPLY
 from rocinante.agents.gateway import constants
@@ -42,6 +44,16 @@ _ROUNDS: Final = {PacketKind.REQUEST: 3, PacketKind.RESPONSE: 3, PacketKind.NEW:
 """The consecutive rounds with drops that make a fault. A rate limit passes a new connection in between."""
 
 
+class _Result(NamedTuple):
+    finding: Finding
+    kind: PacketKind
+    """The kind of packets that has decided it."""
+
+    @property
+    def is_drop(self) -> bool:
+        return self.finding.outcome is Outcome.FAILED
+
+
 class Injector(Protocol):
     """`PacketInjector` describes the methods."""
 
@@ -53,8 +65,7 @@ class Injector(Protocol):
 
 
 class ForwardProbe:
-    """Tests one address family. What it cannot test has passed, because an unknown finding keeps a host from serving
-    after its boot."""
+    """Tests one address family."""
 
     def __init__(self, version: int, injector: Injector) -> None:
         self._version = version
@@ -76,18 +87,17 @@ class ForwardProbe:
             return self._finding
         self._due_s = now_s + constants.FORWARD_PROBE_INTERVAL_S
         frontends = dict(self._list_frontends(plan))
-        drop = self._test_family(frontends, now_s) if frontends else None
-        if drop is None:
+        finding, kind = self._test_family(frontends, now_s) if frontends else _Result(UNTESTABLE, PacketKind.REQUEST)
+        if finding.outcome is not Outcome.FAILED:
             self._failed_rounds = 0
-            self._finding = PASSED
-            return PASSED
-        kind, remedy = drop
+            self._finding = finding
+            return finding
         self._failed_rounds += 1
         if self._failed_rounds < _ROUNDS[kind]:
             self._due_s = now_s
         else:
             problem = f"this host does not forward the IPv{self._version} {kind} of its services"
-            self._finding = Finding.failed(f"{problem}: {remedy}")
+            self._finding = Finding.failed(f"{problem}: {finding.reason}")
         return self._finding
 
     def _list_frontends(self, plan: Plan) -> Iterator[tuple[EntryFilter, Backend]]:
@@ -99,19 +109,21 @@ class ForwardProbe:
                         port = frontend.address.port if frontend.is_extra else target.port
                         yield make_filter(frontend), Backend(target.address, port)
 
-    def _test_family(self, frontends: dict[EntryFilter, Backend], now_s: float) -> tuple[PacketKind, str] | None:
-        """Returns the kind of packets that the host drops, with the remedy."""
+    def _test_family(self, frontends: dict[EntryFilter, Backend], now_s: float) -> _Result:
         self._served = [flow for flow in self._served if _get_frontend(flow) in frontends]
         invented = [_invent_flow(*item) for item in islice(frontends.items(), _CLIENTS_MAX)]
-        if now_s < self._sampled_s + _SAMPLE_INTERVAL_S and self._find_drop(invented) is None:
-            return None
+        if now_s < self._sampled_s + _SAMPLE_INTERVAL_S:
+            result = self._test_kinds(invented)
+            if not result.is_drop:
+                return result
         # A drop is judged by the current clients. Those of a host that has the fault may all have left.
         self._sampled_s = now_s
         self._served = self._sample_flows(frontends) or (self._served if self._failed_rounds else ())
-        drop = self._find_drop(invented)
-        if drop is None or self._served:
-            return drop
-        return self._test_kind(invented, PacketKind.RESPONSE)
+        result = self._test_kinds(invented)
+        if self._served or not result.is_drop:
+            return result
+        response = self._test_kind(invented, PacketKind.RESPONSE)
+        return response if response.is_drop else result._replace(finding=UNTESTABLE)
 
     def _sample_flows(self, frontends: Collection[EntryFilter]) -> list[ConntrackEntry]:
         by_client: dict[bytes, ConntrackEntry] = {}
@@ -122,31 +134,37 @@ class ForwardProbe:
                     break
         return list(by_client.values())
 
-    def _find_drop(self, invented: Sequence[ConntrackEntry]) -> tuple[PacketKind, str] | None:
+    def _test_kinds(self, invented: Sequence[ConntrackEntry]) -> _Result:
+        """Returns the worst result, and stops at the first drop."""
         flows = [*self._served, *(invented if len(self._served) < _CLIENTS_MAX else ())]
-        drop = self._test_kind(flows, PacketKind.REQUEST) or self._test_kind(flows, PacketKind.RESPONSE)
-        if drop or self._admits_clients:
-            return drop
-        # The invented client comes first, because a firewall may limit the new connections of each real one.
-        return self._test_kind([*invented, *self._served], PacketKind.NEW)
+        tests = {PacketKind.REQUEST: flows, PacketKind.RESPONSE: flows}
+        if not self._admits_clients:
+            # The invented client comes first, because a firewall may limit the new connections of each real one.
+            tests[PacketKind.NEW] = [*invented, *self._served]
+        results = []
+        for kind, imitated in tests.items():
+            results.append(self._test_kind(imitated, kind))
+            if results[-1].is_drop:
+                break
+        return max(results, key=lambda result: result.finding.outcome.value)
 
-    def _test_kind(self, flows: Sequence[ConntrackEntry], kind: PacketKind) -> tuple[PacketKind, str] | None:
-        remedies = []
+    def _test_kind(self, flows: Sequence[ConntrackEntry], kind: PacketKind) -> _Result:
+        drops = []
         for flow in flows:
             finding = self._injector.inject(flow, kind)
             if finding.outcome is Outcome.PASSED:
                 self._admits_clients |= kind is PacketKind.NEW
-                return None
+                return _Result(PASSED, kind)
             # The drop of an invented client proves nothing if the served ones cannot be tested.
             if finding.outcome is Outcome.FAILED and (flow in self._served or not self._served):
-                remedies.append(finding.reason)
-        if not remedies:
-            return None
+                drops.append(finding)
+        if not drops:
+            return _Result(UNTESTABLE, kind)
         if kind is not PacketKind.RESPONSE:
             admitting = self._injector.list_admitting_addresses(self._version)
             if any(flow.destination in admitting for flow in flows):
-                return None
-        return kind, remedies[0]
+                return _Result(PASSED, kind)
+        return _Result(drops[0], kind)
 
 
 def _get_frontend(entry: ConntrackEntry) -> EntryFilter:

@@ -1,7 +1,7 @@
 """Collects a gateway's facts for `decide_serving` and `decide_readiness`, and publishes the resulting routes.
 Performs no I/O of its own, and takes the time as an argument."""
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from typing import Final
 
 from rocinante.agents.balancer.data_plane import ConnectionCounts
@@ -24,7 +24,7 @@ from rocinante.agents.gateway.data_plane import NftablesDataPlane
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.agents.state_file import AgentStateStorage
-from rocinante.backends.readiness import PathFault
+from rocinante.backends.readiness import PathResults
 
 _FAILED_TEST: Final = "the backends' responses to its return address do not arrive: check its routes"
 
@@ -58,7 +58,7 @@ class GatewayHost:
         self.is_vrrp_member = bool(virtual_addresses)
         self._had_bgp_session = self._must_share = self._has_move = False
         self.passage = PASSED
-        self.path_faults: Mapping[str, PathFault] = {}
+        self.path_faults = PathResults()
         self.probe_rounds = 0
         """The rounds of probes since the current move began."""
         self.path_problem = ""
@@ -151,6 +151,7 @@ class GatewayHost:
             self._rules.left_out,
             self.path_faults,
             has_stale_probes=bool(self._rules.return_paths.others) and self.probe_rounds < MOVE_PROBE_ROUNDS,
+            passage=self.passage,
         )
 
     def select_carried(self, _counts: ConnectionCounts) -> ConnectionCounts:

@@ -18,8 +18,11 @@ result. Two *controls* exclude the other causes of a missing response, such as a
 low ports. The successor sends the same probe from its host's address, and gives notice only after a response. The owner
 sends it from its return address, and believes a notice only after a response.
 
+Nor is silence a success. A successor has *passed* for a service only if its source test has arrived unchanged, and each
+backend of the owner's flows has recently responded to its probe. Any other path without a fault is untested.
+
 The ports lie below those of the clients' flows. The owner's rules record what arrives on them (return_rules.py) and
-then drop it, so nothing is tracked, forwarded or answered."""
+then drop it, so nothing is tracked, forwarded or responded to."""
 
 import socket
 import struct
@@ -34,7 +37,7 @@ from rocinante.agents.gateway import constants
 from rocinante.agents.gateway.packets import RST, SYN, Packet
 from rocinante.agents.gateway.return_rules import NOTICE_PORT, PROBE_PORTS, SOURCE_TEST_PORT, ReturnPaths
 from rocinante.backends.flow_planner import Plan, ServicePlan
-from rocinante.backends.readiness import PathFault, hash_return_address
+from rocinante.backends.readiness import PathFault, PathResults, hash_return_address
 from rocinante.backends.settings import Protocol as ServiceProtocol
 from rocinante.flows import Backend, format_address
 
@@ -46,8 +49,12 @@ _NOTICE_DELAY_S_MAX: Final = 6.0
 """A later notice could outlast the owner's record of the response."""
 _FAILURES: Final = 3
 _EXPIRY_ROTATIONS: Final = 5
-"""Number of turns of a target without a notice, after which its failures are forgotten."""
+"""Number of turns of a target without a notice, after which its results are forgotten."""
 _SOURCE_TEST_PORTS: Final = range(32_768, 61_000)
+
+
+type _Sources = Mapping[tuple[int, int, bytes], bytes]
+"""The source with which a source test has arrived, by the successor's hash, the protocol and the own address."""
 
 
 class Target(NamedTuple):
@@ -84,13 +91,14 @@ class WanProbe:
         self._last_turns: dict[Target, int] = {}
         self._sent: list[list[Packet]] = []
         """For each target, the control from the host's address and then the other probes."""
-        self._answering: set[Target] = set()
+        self._responsive: set[Target] = set()
         """The targets that responded to the last control from this gateway's return address."""
         self._notices: set[bytes] = set()
         self._failures: dict[tuple[int, Target], _Failures] = {}
-        """By the successor's hash."""
-        self.faults: Mapping[str, PathFault] = {}
-        """By service. Any thread may read it."""
+        self._passed_s: dict[tuple[int, Target], float] = {}
+        """The last notice of a probe that got its response. Both are by the successor's hash."""
+        self.faults = PathResults()
+        """Any thread may read it."""
 
     def run_round(
         self,
@@ -106,7 +114,7 @@ class WanProbe:
         if self._sent:
             self._finish_probes(paths, is_timely=now_s - self._started_s <= _NOTICE_DELAY_S_MAX)
         if not (plan and paths.others):
-            self.faults = {}
+            self.faults = PathResults()
         elif is_urgent or now_s - self._started_s >= constants.WAN_PROBE_INTERVAL_S:
             self._started_s = now_s
             own = {len(address): address for address in paths.own}
@@ -117,14 +125,14 @@ class WanProbe:
                 if len(backend.address) in own
             }
             self._judge_notices(datagrams, own, now_s)
-            self.faults = dict(self._describe_faults(plan, paths, carried))
+            self.faults = self._collect_results(plan, paths, carried)
             cycle = next(self._cycles)
             self._send_probes(datagrams, paths, cycle)
             self._send_source_tests(plan, paths, cycle)
 
     def _send_probes(self, datagrams: Mapping[Target, bytes], paths: ReturnPaths, cycle: int) -> None:
         turns = {target: self._last_turns.get(target, -1) for target in datagrams}
-        self._answering &= turns.keys()
+        self._responsive &= turns.keys()
         for target in sorted(turns, key=turns.__getitem__)[: constants.WAN_PROBE_TARGETS]:
             turns[target] = cycle
             address = target.backend.address
@@ -158,9 +166,9 @@ class WanProbe:
             target = Target(control.protocol, Backend(control.destination, control.destination_port))
             own, _ = _select_family(paths, len(control.source))
             if _make_response_key(target, own, control.source_port) in responses:
-                self._answering.add(target)
+                self._responsive.add(target)
             else:
-                self._answering.discard(target)
+                self._responsive.discard(target)
             if is_timely and _make_response_key(target, control.source, control.source_port) in responses:
                 payload = _NOTICE.pack(_hash_address(own), target.digest, control.source_port)
                 for owner in (probe.source for probe in probes if probe.source != own):
@@ -180,20 +188,22 @@ class WanProbe:
                 continue
             previous = self._failures.pop((successor, target), _Failures(0, now_s))
             has_response = _make_response_key(target, own[len(target.backend.address)], port) in responses
-            if target in self._answering and not has_response:
+            if has_response:
+                self._passed_s[successor, target] = now_s
+            elif target in self._responsive:
                 self._failures[successor, target] = _Failures(previous.in_a_row + 1, now_s)
         self._notices = notices
         rotation_s = ceil(len(targets) / constants.WAN_PROBE_TARGETS) * constants.WAN_PROBE_INTERVAL_S
         oldest_s = now_s - _EXPIRY_ROTATIONS * rotation_s
         self._failures = {key: item for key, item in self._failures.items() if item.last_s >= oldest_s}
+        self._passed_s = {key: time_s for key, time_s in self._passed_s.items() if time_s >= oldest_s}
 
     def _read_responses(self, address_sizes: Collection[int]) -> set[bytes]:
         names = (f"responses{4 if size == 4 else 6}" for size in sorted(address_sizes))
         return {key for name in names for key in self._network.list_set(name)}
 
-    def _find_translations(self, paths: ReturnPaths) -> dict[tuple[int, int, bytes], bytes]:
-        """Returns the source with which the tests arrive, by successor, protocol and own address. The newest one
-        counts, so that a fault and its repair show at once."""
+    def _read_sources(self, paths: ReturnPaths) -> _Sources:
+        """Returns the newest source of each test, so that a fault and its repair show at once."""
         known = set(map(_hash_address, paths.others))
         sources: dict[tuple[int, int, bytes], bytes] = {}
         for own in sorted(paths.own):
@@ -204,33 +214,51 @@ class WanProbe:
                 successor = int.from_bytes(header[4:8] if protocol == _TCP else header[8:12])
                 if successor in known:
                     sources[successor, protocol, own] = source
-        return {key: source for key, source in sources.items() if source != key[2]}
+        return sources
+
+    def _collect_results(
+        self, plan: Plan, paths: ReturnPaths, carried: Mapping[str, Mapping[Backend, int]]
+    ) -> PathResults:
+        sources = self._read_sources(paths)
+        faults, passed = {}, {}
+        for name, service in plan.items():
+            # A successor may learn of a backend only from its first connection, and cannot probe it before.
+            connected = {_make_target(service, backend) for backend, flows in carried.get(name, {}).items() if flows}
+            used = connected | {_make_target(service, backend) for backend in service.targets}
+            if reasons := dict(self._describe_faults(service, used, paths, sources)):
+                faults[name] = PathFault(tuple(sorted(reasons)), reasons[min(reasons)])
+            passed[name] = tuple(sorted(set(self._list_passed(service, connected, paths, sources)) - reasons.keys()))
+        return PathResults(faults.items(), passed)
 
     def _describe_faults(
-        self, plan: Plan, paths: ReturnPaths, carried: Mapping[str, Mapping[Backend, int]]
-    ) -> Iterator[tuple[str, PathFault]]:
-        translations = self._find_translations(paths)
-        filtered = [key for key, item in self._failures.items() if item.in_a_row >= _FAILURES]
-        for name, service in plan.items() if translations or filtered else ():
-            reasons: dict[int, str] = {}
-            sizes = {len(item.address) for item in service.config.listen}
-            for (successor, protocol, own), source in translations.items():
-                if protocol == _get_protocol(service) and len(own) in sizes:
-                    reasons[successor] = (
-                        f"the network translates their source {format_address(own)} to {format_address(source)}: "
-                        "exempt the return addresses from NAT"
-                    )
-            backends = (*service.targets, *(item for item, flows in carried.get(name, {}).items() if flows))
-            used = {_make_target(service, backend) for backend in backends}
-            for successor, target in filtered:
-                if target in used:
-                    own, _ = _select_family(paths, len(target.backend.address))
-                    reasons[successor] = (
-                        f"its packets from {format_address(own)} do not reach {target.backend.host}: "
-                        "let the routers and firewalls pass all return addresses as sources"
-                    )
-            if reasons:
-                yield name, PathFault(tuple(sorted(reasons)), reasons[min(reasons)])
+        self, service: ServicePlan, used: Collection[Target], paths: ReturnPaths, sources: _Sources
+    ) -> Iterator[tuple[int, str]]:
+        """Yields the hash of each successor that has a fault, with its cause and remedy."""
+        sizes = {len(item.address) for item in service.config.listen}
+        for (successor, protocol, own), source in sources.items():
+            if source != own and protocol == _get_protocol(service) and len(own) in sizes:
+                cause = f"the network translates their source {format_address(own)} to {format_address(source)}"
+                yield successor, f"{cause}: exempt the return addresses from NAT"
+        for (successor, target), failures in self._failures.items():
+            if failures.in_a_row >= _FAILURES and target in used:
+                own, _ = _select_family(paths, len(target.backend.address))
+                cause = f"its packets from {format_address(own)} do not reach {target.backend.host}"
+                yield successor, f"{cause}: let the routers and firewalls pass all return addresses as sources"
+
+    def _list_passed(
+        self, service: ServicePlan, connected: Collection[Target], paths: ReturnPaths, sources: _Sources
+    ) -> Iterator[int]:
+        """Yields the hashes of the return addresses that have passed. One of another family has nothing to pass."""
+        sizes = {len(item.address) for item in service.config.listen}
+        own = {len(address): address for address in paths.own if len(address) in sizes}
+        for address in paths.others:
+            size, successor = len(address), _hash_address(address)
+            if size in own:
+                has_source_test = (successor, _get_protocol(service), own[size]) in sources
+                targets = (target for target in connected if len(target.backend.address) == size)
+                if not (has_source_test and all((successor, target) in self._passed_s for target in targets)):
+                    continue
+            yield successor
 
 
 def _hash_address(address: bytes) -> int:

@@ -7,7 +7,7 @@ from rocinante.backends.failover import ServiceFacts
 from rocinante.backends.failover_members import Member
 from rocinante.backends.failover_status import check_failover
 from rocinante.formats.evacuation import MoveAction, MovePhase, TrafficMove
-from rocinante.formats.failover import BalancerState, FailoverOutcome
+from rocinante.formats.failover import BalancerState, FailoverOutcome, FailoverStatus
 
 
 class Fleet:
@@ -47,7 +47,7 @@ class Fleet:
         return self.evacuation is not None or bool(self.list_unreturned())
 
     def list_unreturned(self) -> list[str]:
-        """Returns the balancers of the place that say that they are evacuated, although no other place covers them."""
+        """Returns the balancers of the place that report an evacuation, although no other place covers them."""
         return [
             str(item)
             for item in self.inside
@@ -109,7 +109,7 @@ class Fleet:
         if action is not MoveAction.RETURN:
             if not self.inside:  # they have been forgotten
                 return self.describe_empty()
-            status = check_failover([item._replace(move_records=()) for item in self._all], [self._place], self._now_ms)
+            status = self._check_loss()
             if status.outcome is not FailoverOutcome.SAFE:
                 return status.summary
             return next(self._list_return_path_faults(), "") if action is MoveAction.DRILL else ""
@@ -126,14 +126,33 @@ class Fleet:
         )
         return next(iter(problems), "")
 
+    def list_untested_paths(self, action: MoveAction) -> list[str]:
+        """Returns the paths that a move needs, and that have not passed the gateways' probes."""
+        paths: list[str] = []
+        if action is not MoveAction.RETURN and self.inside:
+            paths += (
+                path for service in self._check_loss().services for item in service.scenarios for path in item.untested
+            )
+        if action is not MoveAction.EVACUATE:
+            paths += (path for owner, inside in self._list_substitutes() for path in owner.list_untested_paths(inside))
+        return paths
+
+    def _check_loss(self) -> FailoverStatus:
+        return check_failover([item._replace(move_records=()) for item in self._all], [self._place], self._now_ms)
+
     def _list_return_path_faults(self) -> Iterator[str]:
-        """Yields why the gateways of the place could not continue the flows that begin while they are evacuated. Those
-        begin in the same datacenter, if it has another gateway."""
+        """Yields why the gateways of the place could not continue the flows that begin while they are evacuated."""
+        for owner, inside in self._list_substitutes():
+            yield from owner.list_path_faults(inside)
+
+    def _list_substitutes(self) -> Iterator[tuple[Member, list[Member]]]:
+        """Yields each balancer that gets the new flows of a service during an evacuation, with the balancers of that
+        service in the place. It is in the same datacenter, if that has another balancer."""
         datacenters = {item.status.datacenter for item in self.inside}
         for facts in self.services:
             outside = [item for item in facts.members if item.status.state.is_ready and not self.contains(item)]
             for owner in [item for item in outside if item.status.datacenter in datacenters] or outside:
-                yield from owner.list_path_faults(filter(self.contains, facts.members))
+                yield owner, list(filter(self.contains, facts.members))
 
     @property
     def are_others_evacuated(self) -> bool:

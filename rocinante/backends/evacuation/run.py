@@ -17,6 +17,7 @@ from rocinante.backends.evacuation.records import LEASE_S, MoveRecord, RecordRol
 from rocinante.backends.evacuation.request_check import check_request
 from rocinante.backends.evacuation.verdict import Assessment, Conclusion
 from rocinante.backends.failover import ServiceFacts
+from rocinante.backends.failover_members import describe_untested
 from rocinante.flows import FlowRecord
 from rocinante.formats.evacuation import MoveAction, MoveOutcome, MovePhase, MoveRequest, TrafficMove
 
@@ -67,6 +68,8 @@ class MoveRun:
         self._held: dict[str, MovePhase] = {}
         """The services whose new connections wait at the target, with the phase that leads there."""
         self._decided: dict[tuple[str, RecordRole], MoveRecord] = {}
+        self._untested: Sequence[str] = ()
+        """The paths that had not passed their probes when the traffic began to move."""
         self._now_s = self._phase_s = now_s
         self._now_ms = now_ms
         self._written: tuple[object, float] = None, -math.inf
@@ -105,6 +108,8 @@ class MoveRun:
             result = yield from self._drill()
         else:
             result = yield from self._evacuate()
+        if self._untested and result.outcome is MoveOutcome.NOT_VERIFIED:  # the traffic has not tested them either
+            result = result.add_line(describe_untested([join_names(self._untested)]))
         self.move = result.complete(self.move)
         self._phase_s = self._now_s
         while self._elapsed_s < LEASE_S and not self._fleet.has_result(self.move):
@@ -172,6 +177,7 @@ class MoveRun:
                     "cut off"
                 )
             if not problem and (is_over or is_return or self._assess_baseline().has_traffic or self._carries_nothing()):
+                self._untested = self._fleet.list_untested_paths(self.move.action)
                 return None
             if is_over:
                 return _Result(MoveOutcome.REFUSED, f"refused: {problem}")
@@ -324,7 +330,7 @@ class MoveRun:
         return self._now_s - self._phase_s
 
     def _await_reports(self, phase_s_max: float = math.inf) -> _Steps[None]:
-        """Waits for news from the slowest balancer, because an assessment takes as long as there are connections."""
+        """Waits for a new report from the slowest balancer, because an assessment visits every connection."""
         complete_s, due_s = self._measured.complete_s, self._now_s + _RENEWAL_S
         yield
         while self._measured.complete_s < complete_s + _RENEWAL_S / 2:

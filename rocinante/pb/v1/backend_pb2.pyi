@@ -115,7 +115,7 @@ class BalancerStatus(_message.Message):
     def __init__(self, host: _Optional[str] = ..., datacenter: _Optional[str] = ..., kind: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., connections: _Optional[int] = ..., sessions: _Optional[int] = ...) -> None: ...
 
 class FailoverScenario(_message.Message):
-    __slots__ = ("place", "datacenter", "is_datacenter", "outcome", "result", "taken_over_by", "successors", "kept", "lost", "lost_with_backends")
+    __slots__ = ("place", "datacenter", "is_datacenter", "outcome", "result", "taken_over_by", "successors", "kept", "lost", "lost_with_backends", "untested")
     PLACE_FIELD_NUMBER: _ClassVar[int]
     DATACENTER_FIELD_NUMBER: _ClassVar[int]
     IS_DATACENTER_FIELD_NUMBER: _ClassVar[int]
@@ -126,6 +126,7 @@ class FailoverScenario(_message.Message):
     KEPT_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     LOST_WITH_BACKENDS_FIELD_NUMBER: _ClassVar[int]
+    UNTESTED_FIELD_NUMBER: _ClassVar[int]
     place: str
     datacenter: str
     is_datacenter: bool
@@ -136,7 +137,8 @@ class FailoverScenario(_message.Message):
     kept: int
     lost: int
     lost_with_backends: int
-    def __init__(self, place: _Optional[str] = ..., datacenter: _Optional[str] = ..., is_datacenter: _Optional[bool] = ..., outcome: _Optional[str] = ..., result: _Optional[str] = ..., taken_over_by: _Optional[_Iterable[str]] = ..., successors: _Optional[int] = ..., kept: _Optional[int] = ..., lost: _Optional[int] = ..., lost_with_backends: _Optional[int] = ...) -> None: ...
+    untested: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, place: _Optional[str] = ..., datacenter: _Optional[str] = ..., is_datacenter: _Optional[bool] = ..., outcome: _Optional[str] = ..., result: _Optional[str] = ..., taken_over_by: _Optional[_Iterable[str]] = ..., successors: _Optional[int] = ..., kept: _Optional[int] = ..., lost: _Optional[int] = ..., lost_with_backends: _Optional[int] = ..., untested: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ListBackendsRequest(_message.Message):
     __slots__ = ("service", "address", "skip_sessions", "stale", "exclude")
@@ -486,7 +488,7 @@ class BalancerReport(_message.Message):
         is_offloaded: bool
         def __init__(self, time_ms: _Optional[int] = ..., sampling: _Optional[int] = ..., requests: _Optional[int] = ..., responses: _Optional[int] = ..., routed: _Optional[int] = ..., sightings: _Optional[bytes] = ..., connections: _Optional[int] = ..., is_offloaded: _Optional[bool] = ...) -> None: ...
     class Readiness(_message.Message):
-        __slots__ = ("state", "reason", "is_replicated", "takeover_group", "has_bgp_session", "lagging_links", "sessions", "listen_hosts", "has_vrrp_daemon", "is_local", "sync_delay_ms", "left_out", "blocked_successors", "path_fault", "is_evacuated", "move_id", "move_phase", "window_number", "sampling", "traffic", "has_stale_probes", "window")
+        __slots__ = ("state", "reason", "is_replicated", "takeover_group", "has_bgp_session", "lagging_links", "sessions", "listen_hosts", "has_vrrp_daemon", "is_local", "sync_delay_ms", "left_out", "blocked_successors", "path_fault", "passed_successors", "has_passed_forward_probe", "is_evacuated", "move_id", "move_phase", "window_number", "sampling", "traffic", "has_stale_probes", "window")
         STATE_FIELD_NUMBER: _ClassVar[int]
         REASON_FIELD_NUMBER: _ClassVar[int]
         IS_REPLICATED_FIELD_NUMBER: _ClassVar[int]
@@ -501,6 +503,8 @@ class BalancerReport(_message.Message):
         LEFT_OUT_FIELD_NUMBER: _ClassVar[int]
         BLOCKED_SUCCESSORS_FIELD_NUMBER: _ClassVar[int]
         PATH_FAULT_FIELD_NUMBER: _ClassVar[int]
+        PASSED_SUCCESSORS_FIELD_NUMBER: _ClassVar[int]
+        HAS_PASSED_FORWARD_PROBE_FIELD_NUMBER: _ClassVar[int]
         IS_EVACUATED_FIELD_NUMBER: _ClassVar[int]
         MOVE_ID_FIELD_NUMBER: _ClassVar[int]
         MOVE_PHASE_FIELD_NUMBER: _ClassVar[int]
@@ -523,6 +527,8 @@ class BalancerReport(_message.Message):
         left_out: BalancerReport.LeftOut
         blocked_successors: _containers.RepeatedScalarFieldContainer[int]
         path_fault: str
+        passed_successors: _containers.RepeatedScalarFieldContainer[int]
+        has_passed_forward_probe: bool
         is_evacuated: bool
         move_id: str
         move_phase: str
@@ -531,7 +537,7 @@ class BalancerReport(_message.Message):
         traffic: _containers.RepeatedScalarFieldContainer[int]
         has_stale_probes: bool
         window: BalancerReport.Window
-        def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., is_replicated: _Optional[bool] = ..., takeover_group: _Optional[int] = ..., has_bgp_session: _Optional[bool] = ..., lagging_links: _Optional[_Iterable[str]] = ..., sessions: _Optional[int] = ..., listen_hosts: _Optional[int] = ..., has_vrrp_daemon: _Optional[bool] = ..., is_local: _Optional[bool] = ..., sync_delay_ms: _Optional[int] = ..., left_out: _Optional[_Union[BalancerReport.LeftOut, _Mapping]] = ..., blocked_successors: _Optional[_Iterable[int]] = ..., path_fault: _Optional[str] = ..., is_evacuated: _Optional[bool] = ..., move_id: _Optional[str] = ..., move_phase: _Optional[str] = ..., window_number: _Optional[int] = ..., sampling: _Optional[int] = ..., traffic: _Optional[_Iterable[int]] = ..., has_stale_probes: _Optional[bool] = ..., window: _Optional[_Union[BalancerReport.Window, _Mapping]] = ...) -> None: ...
+        def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., is_replicated: _Optional[bool] = ..., takeover_group: _Optional[int] = ..., has_bgp_session: _Optional[bool] = ..., lagging_links: _Optional[_Iterable[str]] = ..., sessions: _Optional[int] = ..., listen_hosts: _Optional[int] = ..., has_vrrp_daemon: _Optional[bool] = ..., is_local: _Optional[bool] = ..., sync_delay_ms: _Optional[int] = ..., left_out: _Optional[_Union[BalancerReport.LeftOut, _Mapping]] = ..., blocked_successors: _Optional[_Iterable[int]] = ..., path_fault: _Optional[str] = ..., passed_successors: _Optional[_Iterable[int]] = ..., has_passed_forward_probe: _Optional[bool] = ..., is_evacuated: _Optional[bool] = ..., move_id: _Optional[str] = ..., move_phase: _Optional[str] = ..., window_number: _Optional[int] = ..., sampling: _Optional[int] = ..., traffic: _Optional[_Iterable[int]] = ..., has_stale_probes: _Optional[bool] = ..., window: _Optional[_Union[BalancerReport.Window, _Mapping]] = ...) -> None: ...
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     CHECK_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]

@@ -21,7 +21,7 @@ from tests.support.cluster import Cluster
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.slow
-READY = Readiness(BalancerState.ACTIVE, is_replicated=True)
+READY = Readiness(BalancerState.ACTIVE, is_replicated=True, has_passed_forward_probe=True)
 FAILED = READY._replace(state=BalancerState.FAILED, reason="forwarding is disabled")
 SERVICE_NUMBERS = count()
 

@@ -9,7 +9,9 @@ from rocinante.backends.readiness import (
     LeftOut,
     PathFault,
     Readiness,
+    decode_readiness,
     describe_proxy,
+    encode_readiness,
     hash_return_address,
 )
 from rocinante.backends.records import CONNTRACK_AGENT, HAPROXY_AGENT, IPVS_AGENT
@@ -24,7 +26,9 @@ from tests.unit.server.monitoring.status_records import DEAD, START_MS, UP, A, B
 
 LINK = LinkView("dc2", "dc2", LinkState.LIVE, out_state=LinkState.LIVE)
 RISK = ", so newer connections would not survive a move from or to this host"
-READY = Readiness(BalancerState.ACTIVE, is_replicated=True, takeover_group=7, has_bgp_session=True)
+READY = Readiness(
+    BalancerState.ACTIVE, is_replicated=True, takeover_group=7, has_bgp_session=True, has_passed_forward_probe=True
+)
 GUEST = UP._replace(is_guest=True)
 SAFE, UNPROTECTED, UNKNOWN, UNSAFE = FailoverOutcome
 
@@ -421,3 +425,47 @@ def test_blocked_path_refuses_the_way_back(sites, action, place, is_refused):
     sites.report_gateway(3, path_fault=PathFault((hash_return_address("10.255.1.1"),), "the WAN drops them"))
     risk = MovingFleet(sites.directory.read_movable_services(), place, sites.now_ms()).explain_risk(MoveAction(action))
     assert risk == "lb1 in dc1 could not continue the connections of lb3 in dc2: the WAN drops them" * is_refused
+
+
+def test_untested_forwarding_is_named_for_the_losses_that_need_it(sites):
+    sites.report_gateway(2, has_passed_forward_probe=False)
+    scenario = sites.find("lb1")
+    assert (scenario.outcome, scenario.untested) == (SAFE, ("the forwarding of lb2 in dc1",))
+    assert scenario.result == "all 30 connections are replicated; not tested: the forwarding of lb2 in dc1"
+    assert sites.check("lb1").summary == "lb1 can be taken over; not tested: the forwarding of lb2 in dc1"
+    assert sites.check("dc1").summary == "dc1 can be taken over"
+    assert sites.find("lb2").untested == ()
+
+
+def test_wan_path_is_untested_until_every_return_address_has_passed(sites):
+    addresses = "10.255.2.1", "fd00::2"
+    hashes = tuple(map(hash_return_address, addresses))
+    own = {"return_addresses": ("10.255.1.1",)}
+    sites.report_gateway(2, fields=own, state=BalancerState.STANDBY)
+    sites.report_gateway(3, fields={"return_addresses": addresses})
+    sites.report_gateway(1, fields=own, passed_successors=hashes[:1])
+    scenario = sites.find("dc1")
+    assert scenario.outcome is SAFE
+    assert scenario.result.endswith("; not tested: the path from lb3 in dc2 to the backends of lb1 in dc1")
+    assert sites.find("lb1").untested == ()  # its standby has the same return address
+    sites.report_gateway(1, fields=own, passed_successors=hashes)
+    assert sites.find("dc1").untested == ()
+
+
+def test_blocked_path_is_not_also_untested(sites):
+    fault = PathFault((hash_return_address("10.255.2.1"),), "the WAN drops them")
+    sites.report_gateway(1, fields={"return_addresses": ("10.255.1.1",)}, path_fault=fault)
+    sites.report_gateway(3, fields={"return_addresses": ("10.255.2.1",)})
+    assert sites.find("dc1").untested == ()
+
+
+def test_directors_have_no_untested_paths(sites):
+    for number in 1, 2, 3:
+        sites.report_gateway(number, fields={"kind": IPVS_AGENT}, has_passed_forward_probe=False)
+    assert sites.check().summary == "every balancer can be taken over"
+
+
+@pytest.mark.parametrize(("reason", "fault", "count"), [("", "", 50), ("x" * 100, "y" * 60, 10), ("x" * 300, "y", 0)])
+def test_passed_successors_share_the_size_limit_of_the_reasons(reason, fault, count):
+    readiness = READY._replace(reason=reason, path_fault=PathFault((1,), fault), passed_successors=tuple(range(99)))
+    assert decode_readiness(encode_readiness(readiness)).passed_successors == tuple(range(count))

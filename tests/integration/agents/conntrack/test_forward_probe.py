@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rocinante.agents.balancer.serving import PASSED, Finding
+from rocinante.agents.balancer.serving import PASSED, UNTESTABLE, Finding
 from rocinante.agents.conntrack.entry import PROBE_ZONE
 from rocinante.agents.gateway.forward_probe import ForwardProbe
 from rocinante.agents.gateway.nftables import NftablesTable
@@ -117,7 +117,7 @@ def test_gateway_without_clients_has_a_fault_only_if_it_drops_responses(gateway:
     gateway.add_firewall("policy drop;")
     assert "IPv4 responses" in gateway.judge().reason
     gateway.add_firewall("policy drop; ip saddr { 10.1.0.99, 10.2.0.21 } accept;")
-    assert gateway.judge() == PASSED
+    assert gateway.judge() == UNTESTABLE
 
 
 def test_refused_probes_are_no_fault_while_clients_are_admitted(gateway: Gateway) -> None:
@@ -140,7 +140,7 @@ def test_backend_on_the_gateway_is_no_fault(gateway: Gateway) -> None:
     gateway.serve_clients()
     gateway.host.run_ip_batch("address add 10.2.0.21/32 dev lo")
     gateway.add_firewall("policy drop;")
-    assert gateway.judge() == PASSED
+    assert gateway.judge() == UNTESTABLE
 
 
 @pytest.mark.parametrize("gateway", ["tcp"], indirect=True)
@@ -171,7 +171,7 @@ def test_host_without_tc_is_not_tested(
     gateway.add_firewall("policy drop;")
     with monkeypatch.context() as patch:
         patch.setattr("shutil.which", lambda *_, **__: None)
-        assert gateway.judge() == PASSED
+        assert gateway.judge() == UNTESTABLE
     assert caplog.text.count("install the package iproute2") == 1
 
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from .world import World
 
 STOPPABLE_S: Final = 60.0
-"""Time after the last fault in which the command succeeds for every gateway and datacenter."""
+"""Time after the last fault in which the command succeeds for every place, and names no untested path."""
 
 
 @dataclass
@@ -32,6 +32,7 @@ class _Poll:
     confirmation: StopConfirmation = field(default_factory=StopConfirmation)
     safe_since: float = inf
     is_confirmed: bool = False
+    is_tested: bool = False
     summary: str = ""
 
 
@@ -81,6 +82,7 @@ class FailoverOracle:
             poll.safe_since = min(poll.safe_since, world.scheduler.now) if is_safe else inf
             poll.is_confirmed = poll.confirmation.update(status)
             poll.summary = status.summary
+            poll.is_tested = not any(item.untested for service in status.services for item in service.scenarios)
         return poll
 
     def check_liveness(self) -> None:
@@ -98,7 +100,8 @@ class FailoverOracle:
             f"{datacenter} does not allow the stop of {place}: {poll.summary}"
             for datacenter in world.datacenters
             for place in self._list_places()
-            if not (poll := self._polls[datacenter, place]).is_confirmed and place not in interrupted
+            if not ((poll := self._polls[datacenter, place]).is_confirmed and poll.is_tested)
+            if place not in interrupted
         ]:
             if world.scheduler.now > deadline:
                 raise SimulationFailure(f"failover: all faults have ended, but {waiting[0]}")

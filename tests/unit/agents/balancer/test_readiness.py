@@ -6,9 +6,19 @@ from dataclasses import replace
 import pytest
 
 from rocinante.agents.balancer.readiness import BgpState, Replication, TakeoverFacts, decide_readiness
-from rocinante.agents.balancer.serving import Serving, ServingState
+from rocinante.agents.balancer.serving import (
+    AFTER_BOOT,
+    PASSED,
+    UNKNOWN,
+    UNTESTABLE,
+    Finding,
+    HostFacts,
+    Serving,
+    ServingState,
+    decide_serving,
+)
 from rocinante.agents.gateway import routing_daemons
-from rocinante.backends.readiness import LeftOut
+from rocinante.backends.readiness import LeftOut, PathResults
 from tests.support.gateway_plans import plan_service
 from tests.support.serving_hosts import RoutedGateway
 
@@ -41,6 +51,21 @@ def decide(state=ServingState.PREFERRED, config=CONFIG, rules_problem="", **fact
 )
 def test_state_follows_from_the_facts(arguments, state, reason):
     assert decide(**arguments)[:2] == (state, reason)
+
+
+@pytest.mark.parametrize(("ipv4", "has_passed"), [(PASSED, True), (UNTESTABLE, False), (UNKNOWN, False)])
+def test_forward_probe_is_reported_for_the_families_of_the_service(ipv4, has_passed):
+    assert decide(passage=Finding.combine({4: ipv4, 6: UNTESTABLE})).has_passed_forward_probe == has_passed
+
+
+def test_untestable_gateway_serves_after_its_boot():
+    facts = HostFacts(True, PASSED, PASSED, passage=UNTESTABLE)
+    assert decide_serving(facts, AFTER_BOOT).state is ServingState.PREFERRED
+
+
+def test_passed_successors_are_reported_for_their_service():
+    assert decide(paths=PathResults(passed={CONFIG.name: (7,), "other": (8,)})).passed_successors == (7,)
+    assert decide().passed_successors == ()
 
 
 def test_takeover_needs_the_same_addresses():

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding
+from rocinante.agents.balancer.serving import PASSED, UNKNOWN, UNTESTABLE, Finding
 from rocinante.agents.conntrack.entry import PROBE_ZONE, ConntrackEntry
 from rocinante.agents.conntrack.layout import DST_NAT, SEEN_REPLY, TCP
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
@@ -105,18 +105,32 @@ def test_ban_of_the_sampled_clients_is_no_fault(kernel):
 def test_unanswered_clients_are_not_imitated(kernel):
     kernel.entries = [make_flow(client, DST_NAT) for client in CLIENTS]
     kernel.drop(PacketKind.REQUEST, PacketKind.NEW)
-    assert kernel.run(20) == PASSED
+    assert kernel.run(20) == UNTESTABLE
 
 
 def test_invented_client_is_no_evidence_while_the_served_ones_cannot_be_tested(kernel):
     kernel.judge = lambda flow, _kind: UNKNOWN if flow.source in CLIENTS else DROPPED
-    assert kernel.run(20) == PASSED
+    assert kernel.run(20) == UNTESTABLE
+
+
+@pytest.mark.parametrize("untestable", PacketKind)
+def test_host_passes_only_if_every_kind_can_be_tested(kernel, untestable):
+    kernel.judge = lambda _flow, kind: UNKNOWN if kind is untestable else PASSED
+    assert kernel.run() == UNTESTABLE
+    assert kernel.run(20) == UNTESTABLE
+    kernel.judge = lambda _flow, _kind: PASSED
+    assert kernel.run(int(FORWARD_PROBE_INTERVAL_S)) == PASSED
+
+
+def test_untestable_kind_does_not_hide_the_drop_of_another(kernel):
+    kernel.judge = lambda _flow, kind: UNKNOWN if kind is PacketKind.REQUEST else DROPPED
+    assert "responses" in kernel.run(3).reason
 
 
 def test_service_without_a_target_is_not_tested(kernel):
     kernel.plan = {"db": plan_service("tcp", ["192.0.2.1:80"], {}, kept=["10.0.0.1:80"])}
     kernel.drop(*PacketKind)
-    assert kernel.run(20) == PASSED
+    assert kernel.run(20) == UNTESTABLE
 
 
 def test_entry_of_a_probe_is_neither_replicated_nor_counted():

@@ -19,6 +19,7 @@ from tests.support.gateway_plans import parse_backend, plan_service
 OWNER, SUCCESSOR, BACKEND, NAT = (
     ip_address(text).packed for text in ("10.255.1.1", "10.255.2.1", "10.1.0.21", "10.9.9.2")
 )
+SUCCESSOR_HASH = hash_return_address("10.255.2.1")
 LISTEN, ECHO = ["192.0.2.1:80"], "10.1.0.21:80"
 
 
@@ -60,6 +61,7 @@ class Network:
         self.responds = lambda _packet: True
         self.owner = Site(self, OWNER, SUCCESSOR, {"db": plan_service("tcp", LISTEN, {ECHO: 1})})
         self.successor = Site(self, SUCCESSOR, OWNER, {"db": plan_service("tcp", LISTEN, {}, kept=[ECHO])})
+        self.owner.carried = {"db": {parse_backend(ECHO): 1}}
 
     def _find_site(self, address):
         return self.owner if address in (OWNER, self.owner.host_address) else self.successor
@@ -76,11 +78,14 @@ class Network:
             key = packet.source + bytes((packet.protocol, 0, 0, 0)) + transport[:12]
             self._find_site(packet.destination).record("sources4", key)
 
+    def list_passed(self, service="db"):
+        return self.owner.probe.faults.passed.get(service, ())
+
     def filter_foreign_sources(self):
         self.successor.path = lambda packet: None if packet.source == OWNER else packet
 
     def run(self, seconds, *, is_urgent=False):
-        """Returns all reasons that either gateway has had meanwhile."""
+        """Returns all reasons that either gateway has had in that time."""
         reasons = set()
         for _ in range(seconds):
             self.now_s += 1
@@ -107,7 +112,8 @@ def test_filter_of_foreign_sources_is_named_until_its_repair(network):
     network.filter_foreign_sources()
     (reason,) = network.run(17)
     assert reason.startswith("its packets from 10.255.1.1 do not reach 10.1.0.21: let the routers")
-    assert network.owner.probe.faults["db"].successors == (hash_return_address("10.255.2.1"),)
+    assert network.owner.probe.faults["db"].successors == (SUCCESSOR_HASH,)
+    assert not network.list_passed()
     assert not network.successor.probe.faults
     network.successor.path = lambda packet: packet
     network.run(8)
@@ -121,6 +127,7 @@ def test_translation_is_named_for_the_services_of_its_protocol(network, protocol
     (reason,) = network.run(8)
     assert "translates their source 10.255.1.1 to 10.9.9.2" in reason
     assert list(network.owner.probe.faults) == [service]
+    assert not network.list_passed(service)
     network.successor.path = lambda packet: packet
     network.run(8)
     assert not network.run(30)
@@ -151,14 +158,53 @@ def test_udp_backend_is_probed_with_the_datagram_of_its_check(network):
             lambda packet: None if packet.destination == BACKEND and packet.source_port < 1024 else packet,
             id="low-ports",
         ),
-        pytest.param(
-            lambda packet: None if packet.source == OWNER and packet.source_port % 3 else packet, id="two-of-three-lost"
-        ),
     ],
 )
-def test_path_that_cannot_be_tested_is_no_fault(network, path):
+def test_path_that_cannot_be_tested_neither_fails_nor_passes(network, path):
     network.successor.path = path
     assert not network.run(120)
+    assert not network.list_passed()
+
+
+def test_path_that_loses_some_probes_passes(network):
+    network.successor.path = lambda packet: None if packet.source == OWNER and packet.source_port % 3 == 1 else packet
+    assert not network.run(20)
+    for _ in range(60):
+        assert not network.run(1)
+        assert network.list_passed() == (SUCCESSOR_HASH,)
+
+
+def test_two_of_three_lost_probes_are_no_fault(network):
+    network.successor.path = lambda packet: None if packet.source == OWNER and packet.source_port % 3 else packet
+    assert not network.run(120)
+
+
+def test_path_is_untested_until_its_probes_arrive_and_after_they_stop(network):
+    network.run(1)
+    assert not network.list_passed()
+    network.run(4)
+    assert network.list_passed() == (SUCCESSOR_HASH,)
+    network.successor.path = lambda packet: None if packet.destination == BACKEND else packet
+    assert not network.run(30)
+    assert not network.list_passed()
+
+
+def test_path_passes_only_with_every_backend_that_has_connections(network):
+    network.owner.plan = {"db": plan_service("tcp", LISTEN, {ECHO: 1, "10.1.0.22:80": 1})}
+    assert not network.run(30)
+    assert network.list_passed() == (SUCCESSOR_HASH,)
+    network.owner.carried["db"][parse_backend("10.1.0.22:80")] = 1
+    assert not network.run(30)
+    assert not network.list_passed()
+    network.successor.plan = network.owner.plan
+    network.run(8)
+    assert network.list_passed() == (SUCCESSOR_HASH,)
+
+
+def test_return_address_of_another_family_needs_no_probe(network):
+    network.owner.paths = network.owner.paths._replace(others=frozenset({SUCCESSOR, ip_address("fd00::2").packed}))
+    network.run(1)
+    assert network.list_passed() == (hash_return_address("fd00::2"),)
 
 
 @pytest.mark.parametrize("responds", [lambda _packet: False, lambda packet: packet.source != OWNER])
@@ -188,7 +234,7 @@ def test_fault_ends_when_its_successor_is_silent(network):
 
 
 def test_fault_needs_a_backend_that_the_owner_uses(network):
-    network.owner.plan = network.successor.plan
+    network.owner.plan, network.owner.carried = network.successor.plan, {}
     network.filter_foreign_sources()
     assert not network.run(30)
     network.owner.carried = {"db": {parse_backend(ECHO): 1}}

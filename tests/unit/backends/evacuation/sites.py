@@ -17,7 +17,7 @@ from tests.unit.backends.evacuation.packets import TCP, WORKS, Meter
 from tests.unit.server.monitoring.status_records import A, B, StatusNode
 
 DATACENTERS = {1: "dc1", 2: "dc1", 3: "dc2"}
-READY = Readiness(BalancerState.ACTIVE, is_replicated=True, has_bgp_session=True)
+READY = Readiness(BalancerState.ACTIVE, is_replicated=True, has_bgp_session=True, has_passed_forward_probe=True)
 STEP_S = 0.5
 
 

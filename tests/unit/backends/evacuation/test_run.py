@@ -587,3 +587,14 @@ def test_service_that_the_place_no_longer_has_does_not_refuse_its_return(sites):
     (facts,) = sites.directory.read_movable_services()
     former = facts._replace(name="old", members=[], link_problems={"dc2": "it has no agent"})
     assert Fleet([facts, former], "dc1", sites.now_ms()).explain_risk(MoveAction.RETURN) == ""
+
+
+def test_untested_path_refuses_no_move_and_is_named_unless_the_traffic_has_tested_it(sites):
+    sites.readiness = dict.fromkeys(sites.readiness, READY._replace(has_passed_forward_probe=False))
+    move = sites.move("drill", "dc1")
+    assert move.outcome is MoveOutcome.MOVED
+    assert "not tested" not in move.message
+    move = sites.move("evacuate", "dc2")
+    assert (move.outcome, move.has_succeeded) == (MoveOutcome.NOT_VERIFIED, True)
+    assert move.message.splitlines()[-1] == "not tested: the forwarding of lb1 in dc1, the forwarding of lb2 in dc1"
+    assert sites.move("return", "dc2").message.splitlines()[-1] == "not tested: the forwarding of lb3 in dc2"
