@@ -4,7 +4,6 @@ import socket
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Set
-from contextlib import suppress
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -121,12 +120,12 @@ class NftablesTrafficMeter:
         return connections
 
     def _list_offloaded_services(self) -> set[str]:
+        """Raises DataPlaneError. A window without this result could pass offloaded traffic off as none."""
         found = set()
-        with suppress(DataPlaneError):  # the table was resized, so the next measurement must tell
-            for entry in islice(self._entries.list_entries(self._services, skips_closed=True), _OFFLOAD_SAMPLE_SIZE):
-                frontend = EntryFilter(entry.protocol, entry.destination, entry.destination_port)
-                if entry.status & OFFLOAD and frontend in self._services:
-                    found.add(self._services[frontend])
+        for entry in islice(self._entries.list_entries(self._services, skips_closed=True), _OFFLOAD_SAMPLE_SIZE):
+            frontend = EntryFilter(entry.protocol, entry.destination, entry.destination_port)
+            if entry.status & OFFLOAD and frontend in self._services:
+                found.add(self._services[frontend])
         return found
 
 

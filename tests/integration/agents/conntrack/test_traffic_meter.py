@@ -193,3 +193,13 @@ def test_offloaded_entry_is_reported_for_its_service(host, monkeypatch):
     assert not any(window.is_offloaded for window in host.meter.read().values())
     monkeypatch.setattr(FilteredTable, "list_entries", lambda *_, **__: iter([entry]))
     assert [name for name, window in host.meter.read().items() if window.is_offloaded] == ["db"]
+
+
+def test_unreadable_conntrack_table_is_an_error_and_not_the_absence_of_offloading(host, monkeypatch):
+    def fail(*_, **__):
+        raise DataPlaneError("cannot read the conntrack table")
+
+    host.meter.start(PLAN, ALL)
+    monkeypatch.setattr(FilteredTable, "list_entries", fail)
+    with pytest.raises(DataPlaneError, match="conntrack table"):
+        host.meter.read()
