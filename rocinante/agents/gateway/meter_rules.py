@@ -1,8 +1,8 @@
 """Renders the nftables table with which a gateway measures its traffic during a move. Performs no I/O.
 
 The rules see the packets on the clients' side: a request when it arrives, and a response when it leaves, after all
-firewalls. Each `Event` has a set of the connections that have had such a packet, and the expiry of an element tells
-when. The rules keep their own state in further sets:
+firewalls. Each `Event` has a set of the connections that have had such a packet, and the expiry of an element gives
+its time. The rules keep their own state in further sets:
 
 | Set | Has |
 | --- | --- |
@@ -10,13 +10,14 @@ when. The rules keep their own state in further sets:
 | sent, resent | the data segments that have been noted; those sent a second time |
 | ack_pause, data_pause | the senders of which one was just noted, so that no connection can fill those sets |
 | held | the frontends that drop SYNs, unless they are also in the next set |
-| working | the frontends of which a connection has just made progress |
+| working | the frontends with recent progress of a connection |
 | routed | the connections of other gateways, whose responses this host forwards unchanged |
 
 Conntrack's counters cannot replace this, because they also count retransmissions and the packets that are dropped."""
 
 from collections.abc import Iterator, Mapping, Set
-from typing import Final, NamedTuple
+from enum import Enum
+from typing import Final
 
 from rocinante.agents.gateway.constants import EMPTY_SEGMENT_BYTES_MAX, RETURN_PORTS
 from rocinante.agents.gateway.packet_injector import INJECTED_MATCH
@@ -46,35 +47,23 @@ HOLD_S_MAX: Final = 25.0
 _SET_SIZE: Final = 131_072
 
 
-class _Direction(NamedTuple):
-    name: str
-    client: str
-    frontend: str
-    """The first letters of the address and port fields that have them."""
-    hook: str
-    packet: Event
-    ack: Event
-    retransmission: Event
+class _Direction(Enum):
+    """The packets that one end sends, with the hook at which they are on the clients' side."""
 
+    REQUESTS = "prerouting priority raw - 2"
+    RESPONSES = "postrouting priority srcnat + 2"
 
-_REQUESTS: Final = _Direction(
-    name="requests",
-    client="s",
-    frontend="d",
-    hook="prerouting priority raw - 2",
-    packet=Event.REQUEST,
-    ack=Event.CLIENT_ACK,
-    retransmission=Event.CLIENT_RETRANSMISSION,
-)
-_RESPONSES: Final = _Direction(
-    name="responses",
-    client="d",
-    frontend="s",
-    hook="postrouting priority srcnat + 2",
-    packet=Event.RESPONSE,
-    ack=Event.BACKEND_ACK,
-    retransmission=Event.BACKEND_RETRANSMISSION,
-)
+    def select[T](self, request: T, response: T) -> T:
+        return request if self is _Direction.REQUESTS else response
+
+    def format_suffix(self, header: str) -> str:
+        return f"{self.name.lower()}_{header}"
+
+    def format_client(self, header: str) -> str:
+        return _format_end(header, self.select("s", "d"))
+
+    def format_frontend(self, header: str) -> str:
+        return _format_end(header, self.select("d", "s"))
 
 
 def render_meter(plan: Plan, samplings: Mapping[str, int], paths: ReturnPaths) -> str:
@@ -82,15 +71,15 @@ def render_meter(plan: Plan, samplings: Mapping[str, int], paths: ReturnPaths) -
     lines: list[str] = []
     for size, header in HEADERS.items():
         lines += _declare_sets(header)
-        for direction in _REQUESTS, _RESPONSES:
+        for direction in _Direction:
             lines += _declare_record_chains(header, direction)
             for sampling in sorted(set(samplings.values())):
                 lines += _declare_sample_chain(header, direction, sampling)
             rules = [f"{INJECTED_MATCH} accept", *_build_dispatch_rules(plan, samplings, direction, size)]
-            if direction is _RESPONSES:
+            if direction is _Direction.RESPONSES:
                 # The gateway's own packets for a connection that was cut have no entry.
                 rules = [*_build_routed_rules(paths, size), "ct state invalid,untracked accept", *rules]
-            lines += _declare_chain(f"{direction.name}_{header}", f"type filter hook {direction.hook}", *rules)
+            lines += _declare_chain(direction.format_suffix(header), f"type filter hook {direction.value}", *rules)
     return "\n".join([f"{DELETION}table inet {TABLE_NAME} {{", *lines, "}", ""])
 
 
@@ -132,11 +121,13 @@ def _declare_sets(header: str) -> Iterator[str]:
 
 
 def _declare_record_chains(header: str, direction: _Direction) -> Iterator[str]:
-    suffix = f"{direction.name}_{header}"
-    frontend = _format_end(header, direction.frontend)
-    connection = f"{_format_end(header, direction.client)} . {frontend}"
+    suffix = direction.format_suffix(header)
+    frontend = direction.format_frontend(header)
+    connection = f"{direction.format_client(header)} . {frontend}"
     sender = _format_sender(header)
     ack, segment = f"{sender} . tcp ackseq", f"{sender} . tcp sequence"
+    packet = direction.select(Event.REQUEST, Event.RESPONSE)
+    retransmission = direction.select(Event.CLIENT_RETRANSMISSION, Event.BACKEND_RETRANSMISSION)
 
     def record(event: Event, protocol: Protocol = Protocol.TCP) -> str:
         return f"update @{EVENT_SETS[protocol, event]}_{header} {{ {connection} }}"
@@ -144,25 +135,25 @@ def _declare_record_chains(header: str, direction: _Direction) -> Iterator[str]:
     yield from _declare_chain(
         f"ack_{suffix}",
         f"{ack} @acks_{header} update @acks_{header} {{ {ack} }} update @acknowledging_{header} {{ {sender} }} return",
-        record(direction.ack),
+        record(direction.select(Event.CLIENT_ACK, Event.BACKEND_ACK)),
         f"{sender} @acknowledging_{header} {record(Event.PROGRESS)} update @working_{header} {{ {frontend} }}",
         f"{sender} != @ack_pause_{header} add @ack_pause_{header} {{ {sender} }} add @acks_{header} {{ {ack} }} "
         f"update @acknowledging_{header} {{ {sender} }}",
     )
     yield from _declare_chain(
         f"data_{suffix}",
-        f"{segment} @resent_{header} update @resent_{header} {{ {segment} }} {record(direction.retransmission)} return",
+        f"{segment} @resent_{header} update @resent_{header} {{ {segment} }} {record(retransmission)} return",
         f"{segment} @sent_{header} update @resent_{header} {{ {segment} }} return",
         f"{sender} != @data_pause_{header} add @data_pause_{header} {{ {sender} }} add @sent_{header} {{ {segment} }}",
     )
     yield from _declare_chain(
         f"record_{suffix}",
-        f"meta l4proto udp {record(direction.packet, Protocol.UDP)} return",
+        f"meta l4proto udp {record(packet, Protocol.UDP)} return",
         f"tcp flags & (rst | ack) == rst {record(Event.REJECTION)} return",
         f"tcp flags & (rst | fin) != 0 {record(Event.CLOSE)}",
         "tcp flags & rst != 0 return",
         f"tcp flags & (syn | ack) == syn {record(Event.SYN)} return",
-        record(direction.packet),
+        record(packet),
         f"jump ack_{suffix}",
         f"tcp flags & psh != 0 goto data_{suffix}",
         f"meta length > {EMPTY_SEGMENT_BYTES_MAX} goto data_{suffix}",
@@ -171,14 +162,14 @@ def _declare_record_chains(header: str, direction: _Direction) -> Iterator[str]:
 
 def _declare_sample_chain(header: str, direction: _Direction, sampling: int) -> Iterator[str]:
     """The sample depends on the client's address and port, so all gateways have the same one in both directions."""
-    suffix = f"{direction.name}_{header}"
-    frontend = _format_end(header, direction.frontend)
-    selection = f"jhash {_format_end(header, direction.client)} mod {sampling} seed 1 == 0 " * (sampling > 1)
+    suffix = direction.format_suffix(header)
+    frontend = direction.format_frontend(header)
+    selection = f"jhash {direction.format_client(header)} mod {sampling} seed 1 == 0 " * (sampling > 1)
     hold = f"tcp flags & syn != 0 {frontend} @held_{header} {frontend} != @working_{header} drop"
     yield from _declare_chain(
         f"sample{sampling}_{suffix}",
         f"{selection}jump record_{suffix}",
-        *([hold] if direction is _REQUESTS else []),
+        *([hold] if direction is _Direction.REQUESTS else []),
     )
 
 
@@ -186,13 +177,13 @@ def _build_dispatch_rules(plan: Plan, samplings: Mapping[str, int], direction: _
     header = HEADERS[size]
     elements = ", ".join(
         f"{item.address.host} . {item.address.port} . {item.protocol} : "
-        f"goto sample{samplings[name]}_{direction.name}_{header}"
+        f"goto sample{samplings[name]}_{direction.format_suffix(header)}"
         for name, service in plan.items()
         for item in service.config.frontends
         if len(item.address.address) == size
     )
     if elements:
-        yield f"{_format_end(header, direction.frontend)} . meta l4proto vmap {{ {elements} }}"
+        yield f"{direction.format_frontend(header)} . meta l4proto vmap {{ {elements} }}"
 
 
 def _build_routed_rules(paths: ReturnPaths, size: int) -> Iterator[str]:
