@@ -1,4 +1,4 @@
-"""What the traffic of one service says about a move."""
+"""The findings about a move from the traffic of one service."""
 
 from collections.abc import Mapping
 from enum import Enum, IntEnum, auto
@@ -9,7 +9,7 @@ from rocinante.backends.evacuation.connections import NEVER, Connection
 STALL_S: Final = 3.0
 """Time without progress after which retransmissions are a fault. A shorter pause is normal while routes converge."""
 SILENCE_S: Final = 4.0
-"""Time for which a move waits for silent connections, unless further ones continue meanwhile."""
+"""Time for which a move waits for silent connections, unless further ones continue in that time."""
 FAILURES_MIN: Final = 3
 """Number of new or idle connections from which their failure counts. Fewer may be scanners or dead clients."""
 BASELINE_S: Final = 5.0
@@ -53,7 +53,7 @@ class Fate(Enum):
     """It has been retransmitting for `STALL_S`."""
     RESET = auto()
     ABORTED = auto()
-    """One end has closed it after the traffic had moved, but before it made progress."""
+    """One end has closed it after the traffic had moved, but before any progress."""
     UNAFFECTED = auto()
     """It ended before the traffic moved, or a return has not moved it yet."""
 
@@ -97,7 +97,7 @@ class Finding(NamedTuple):
     is_suspect: bool = False
     """Whether the verdict becomes BROKEN or STOPPED unless the traffic changes soon."""
     has_carried_on: bool = False
-    """Whether a regular connection has made progress since the first packet reached the target."""
+    """Whether a regular connection has had progress since the first packet reached the target."""
     do_new_connections_work: bool = False
     failed_connections: int = 0
     """The connections that began during the move, and got no response or have stalled."""

@@ -2,7 +2,7 @@
 argument.
 
 Without its cluster, a master keeps its addresses, because only it has the newest connections. A move whose cluster dies
-would therefore stand even if it has broken all connections. A master sees both directions, so it can tell."""
+would therefore stand even if it has broken all connections. A master sees both directions, so it can detect that."""
 
 from collections.abc import Iterable
 from typing import Final

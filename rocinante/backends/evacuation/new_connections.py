@@ -26,8 +26,8 @@ class NewConnections:
         self._earlier = [item for item in began if item.first_s <= leg.start_s - MARGIN_S]
         later = [item for item in began if item.first_s > leg.start_s]
         self._attempts = [item for item in later if item.is_udp or item.first_s > held_until_s]
-        self._established = [item for item in later if not item.is_udp and _is_answered(item)]
-        self._working = [item for item in later if _is_answered(item) and leg.has_only_target(item)]
+        self._established = [item for item in later if not item.is_udp and _has_response(item)]
+        self._working = [item for item in later if _has_response(item) and leg.has_only_target(item)]
 
     @property
     def is_fault(self) -> bool:
@@ -64,7 +64,7 @@ class NewConnections:
         arrivals = [item for item in self._earlier if item.first_s > self._leg.start_s - BASELINE_S]
         active = {item.kind for item in self._connections if _get_arrival_s(item) >= since_s}
         for kind in {item.kind for item in arrivals} - active if since_s > self._leg.start_s else ():
-            times_s = [item.first_s for item in arrivals if item.kind == kind and _is_answered(item)]
+            times_s = [item.first_s for item in arrivals if item.kind == kind and _has_response(item)]
             if len(times_s) >= _ARRIVALS_MIN and len(set(map(math.floor, times_s))) >= _ARRIVAL_SECONDS_MIN:
                 return True
         return False
@@ -79,7 +79,7 @@ class NewConnections:
         """Returns whether most attempts fail, unless they did so on the old path too. Some UDP protocols never respond,
         so there the old path must have shown otherwise."""
         unanswered = len(self._list_unanswered(self._attempts, age_s_min))
-        decided = sum(_is_answered(item) or self._now_s - item.first_s >= age_s_min for item in self._attempts)
+        decided = sum(_has_response(item) or self._now_s - item.first_s >= age_s_min for item in self._attempts)
         if unanswered < FAILURES_MIN or 2 * unanswered <= decided:
             return False
         if not self._earlier:
@@ -87,7 +87,7 @@ class NewConnections:
         return 2 * len(self._list_unanswered(self._earlier, age_s_min)) <= len(self._earlier)
 
 
-def _is_answered(connection: Connection) -> bool:
+def _has_response(connection: Connection) -> bool:
     """A TCP client shows with its next packet that it has the response to its SYN."""
     return connection.last_s[Event.RESPONSE if connection.is_udp else Event.REQUEST] > NEVER
 
@@ -96,7 +96,7 @@ def _has_failed(connection: Connection) -> bool:
     """A scanner gets its response, and does not repeat its SYN."""
     last_s = connection.last_s
     is_repeated = last_s[Event.SYN] > connection.opened_s + MARGIN_S
-    return not _is_answered(connection) and (last_s[Event.RESPONSE] == NEVER or is_repeated)
+    return not _has_response(connection) and (last_s[Event.RESPONSE] == NEVER or is_repeated)
 
 
 def _get_arrival_s(connection: Connection) -> float:

@@ -69,8 +69,8 @@ class ProbeEndpoint:
             else:
                 owner.probes.record("sources4", source + bytes((protocol, 0, 0, 0)) + transport[:12])
             return
-        is_answered = not data[_TCP_FLAGS_OFFSET] & RST if protocol == TCP else server.is_listening
-        if not is_answered or server.is_full or network.filters_source(host, source, server):
+        gets_response = not data[_TCP_FLAGS_OFFSET] & RST if protocol == TCP else server.is_listening
+        if not gets_response or server.is_full or network.filters_source(host, source, server):
             return
         if source == self.host_address:
             receiver = host if network.has_round_trip(host, server) else None

@@ -1,4 +1,4 @@
-"""Holds the result of a move against what the clients saw. It applies if no fault has begun or ended meanwhile."""
+"""Holds the result of a move against what the clients saw. It applies if no fault has begun or ended during it."""
 
 import re
 from typing import TYPE_CHECKING
@@ -33,9 +33,9 @@ def _find_problem(world: World, move: Move) -> str:
     for line, leg_at in zip(result.message.splitlines(), (start_at, move.legs_at[-1]), strict=False):
         claim = re.search(r"(\d+) of \d+ connections continue", line)
         if claim and int(claim[1]) > (
-            answered := sum(flow.started_at < leg_at < flow.answered_at for flow in connections)
+            responses := sum(flow.started_at < leg_at < flow.answered_at for flow in connections)
         ):
-            return f"claims more than the {answered} older connections that got a response"
+            return f"claims more than the {responses} older connections that got a response"
     interrupted = [flow for flow in connections if flow.hung_at > start_at or flow.rejected_at < move.ended_at]
     interrupted += [flow for flow in connections if flow.state is FlowState.RESET and flow.ended_at > start_at]
     if result.broken_connections > len(set(interrupted)):

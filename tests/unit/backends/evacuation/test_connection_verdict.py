@@ -1,4 +1,4 @@
-"""Tests what the packets of one service say about a move that begins at 5 s."""
+"""Tests the verdict from the packets of one service on a move that begins at 5 s."""
 
 import math
 from collections import Counter
@@ -322,7 +322,7 @@ def test_regular_visitors_that_cease_have_stopped(kind, events, before, count, a
 
 
 @pytest.mark.parametrize(("earlier", "is_fault"), [(WORKS, True), ((Event.REQUEST,), False), ((), False)])
-def test_unanswered_datagrams_are_a_fault_if_they_were_answered_before(earlier, is_fault):
+def test_unanswered_datagrams_are_a_fault_if_earlier_ones_got_responses(earlier, is_fault):
     timeline = add_visitors(add_visitors(Timeline(), BEFORE, 1, UDP, earlier), AFTER, 2, UDP, (Event.REQUEST,))
     assert (timeline.judge().verdict is Verdict.BROKEN) == is_fault
 
