@@ -4,8 +4,8 @@
 its YAML file. Records share one implementation of these methods instead. It is slower per call, so a class with many
 instances remains an ordinary dataclass."""
 
-from dataclasses import MISSING, FrozenInstanceError, dataclass, field, fields
-from typing import Any, dataclass_transform
+from dataclasses import MISSING, Field, FrozenInstanceError, dataclass, field, fields
+from typing import Any, ClassVar, dataclass_transform
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
@@ -13,11 +13,13 @@ class FrozenRecord:
     """Makes each subclass a dataclass that behaves like one with `frozen=True`. Of the arguments of `field`, only
     `default` and `metadata` are supported."""
 
+    __dataclass_fields__: ClassVar[dict[str, Field[Any]]]
+
     def __init_subclass__(cls) -> None:
         dataclass(init=False, repr=False, eq=False)(cls)
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        defaults = {item.name: item.default for item in fields(self)}  # type: ignore[arg-type]  # a subclass
+        defaults = {item.name: item.default for item in fields(self)}
         class_name = type(self).__name__
         if len(args) > len(defaults):
             raise TypeError(f"{class_name} takes at most {len(defaults)} arguments, got {len(args)}")

@@ -44,7 +44,7 @@ def test_record_rejects_wrong_arguments(args, kwargs, message):
 def test_record_cannot_be_changed():
     server = Server("a")
     with pytest.raises(FrozenInstanceError):
-        server.port = 1  # type: ignore[misc]
+        server.port = 1
     with pytest.raises(FrozenInstanceError):
         del server.port
 

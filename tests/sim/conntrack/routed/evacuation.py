@@ -35,8 +35,7 @@ class EvacuationSimulation(RoutedSimulation):
         if kind == "bursty" and TCP in world.plan.protocols:
             self.scheduler.schedule(WARMUP_S, None, "application", lambda: self._start_application(world))
         self._injector = FaultInjector(world, has_filters=True)
-        if self.scheduler.random_float() < _HEALTHY_SHARE:
-            self._injector.inject = lambda: None  # type: ignore[method-assign]
+        self._injector.is_enabled = self.scheduler.random_float() >= _HEALTHY_SHARE
         self.scheduler.schedule(12.0, None, "operate", lambda: self._operate(world))
         return self._injector
 

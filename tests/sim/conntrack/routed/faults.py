@@ -23,6 +23,8 @@ class FaultInjector:
         self._world = world
         self._random = random = world.scheduler.random
         self.is_active = True
+        self.is_enabled = True
+        """A healthy run has its phase of faults without any."""
         actions: list[Callable[[], None]] = [
             self._partition_wan,
             self._partition_wan,
@@ -54,6 +56,8 @@ class FaultInjector:
             self._actions += [self._filter_packets] * random.choice((0, 1, len(self._actions) // 2))
 
     def inject(self) -> None:
+        if not self.is_enabled:
+            return
         action = self._random.choice(self._actions)
         self._world.scheduler.count(action.__name__.strip("_").replace("_", " "))
         action()

@@ -49,8 +49,9 @@ class MeterTable:
             self._update(f"{meter_rules.EVENT_SETS[protocol, event]}_ip", key)
 
     def list_elements(self, name: str) -> dict[bytes, float]:
+        """Lists the set of an event. Only those have the kernel's keys."""
         now = self._now()
-        return {key: expiry - now for key, expiry in self._expiries[name].items() if expiry > now}  # type: ignore[misc]
+        return {key: end - now for key, end in self._expiries[name].items() if isinstance(key, bytes) and end > now}
 
     def _classify(self, packet: Packet, sender: Hashable, *, is_request: bool) -> list[Event]:
         if packet.flags & RST:
