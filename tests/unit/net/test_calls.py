@@ -415,7 +415,9 @@ def test_pings_between_responses_are_allowed() -> None:
         stream = send_request(pair)
         pair.client._http2.ping()
         pair.server_options.respond(stream, b"")
-        pair.pump()
+        client_events, _ = pair.pump()
+        assert ConnectionDraining("too_many_pings") not in client_events
+    assert not pair.server_options.is_finished
 
 
 def test_pings_during_large_response_are_allowed() -> None:
