@@ -1,9 +1,10 @@
-"""The registry of the mutants of Raft and the links, by name."""
+"""The registry of the mutants of Raft, the links and the gateways, by name."""
 
 from typing import Final
 
 from tests.mutation.mutant import Mutant
 from tests.mutation.mutants_elections import ELECTIONS
+from tests.mutation.mutants_gateways import GATEWAYS
 from tests.mutation.mutants_leader import MEMBERSHIP, READS_AND_TRANSFER
 from tests.mutation.mutants_link_decisions import LINK_DECISIONS
 from tests.mutation.mutants_link_flows import LINK_FLOWS
@@ -19,5 +20,6 @@ MUTANTS: Final[dict[str, Mutant]] = {
     for mutant in (
         *(*ELECTIONS, *REPLICATION, *SNAPSHOTS, *MEMBERSHIP, *READS_AND_TRANSFER, *NODE),
         *(*LINKS, *LINK_STREAMS, *LINK_FLOWS, *LINK_DECISIONS, *LINK_KEYS, *LINK_RESERVES),
+        *GATEWAYS,
     )
 }

@@ -33,6 +33,14 @@ def test_new_service_of_an_evacuated_place_gets_its_state_and_its_return():
     assert list_evacuated_services(sites) == []
 
 
+def test_new_gateway_of_an_evacuated_datacenter_gets_the_state_in_its_own_service():
+    sites = Sites()
+    sites.move("evacuate", "dc1")
+    sites.report(4, {}, "dc1", service="db", kind=CONNTRACK_AGENT, readiness=READY)
+    run_leader(sites)
+    assert list_evacuated_services(sites) == ["db", "web"]
+
+
 def test_service_without_a_balancer_in_the_place_gets_no_state():
     sites = Sites()
     sites.move("evacuate", "lb1")
