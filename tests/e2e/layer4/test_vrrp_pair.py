@@ -5,6 +5,8 @@ import signal
 import socket
 import struct
 import time
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -15,18 +17,31 @@ from tests.e2e.layer4.pair_lab import BACKENDS, PairLab, read_log
 from tests.e2e.layer4.sites import RESET_TIMEOUT_S, TIMEOUT_S
 from tests.e2e.layer4.surroundings import REALISTIC
 from tests.support.keepalived import PRIORITY_MAX, count_takeovers, has_script_failed, read_priority
+from tests.support.polling import wait_until
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, requires("ip", "nft", "keepalived", "curl", "conntrack")]
 
 SOURCES = pair_lab.SOURCES[:12]
-SLOW_PAUSE_S, SLOW_ROUNDS = 0.9, 8
+SLOW_RESPONSE_S = 0.7
 
 
 def isolate(host, interfaces):
     """Drops what arrives on these interfaces, whose links stay up."""
     rules = f"type filter hook prerouting priority -500; iifname {{ {interfaces} }} drop;"
     host.run("nft", "-f", "-", text=f"table inet cut {{ chain arrivals {{ {rules} }}; }}")
+
+
+def list_waiting_checks(gateway):
+    """Returns the seconds for which each request of `must_keep_address` has been waiting for the agent, by PID."""
+    arguments = f"{gateway.control}\0http://agent/replicated\0".encode()
+    ages_s = {}
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # it has exited
+            if (process / "cmdline").read_bytes().endswith(arguments):
+                start_ticks = int((process / "stat").read_text().rpartition(")")[2].split()[19])
+                ages_s[process.name] = time.clock_gettime(time.CLOCK_BOOTTIME) - start_ticks / os.sysconf("SC_CLK_TCK")
+    return ages_s
 
 
 @pytest.fixture
@@ -135,18 +150,24 @@ def test_slow_agent_does_not_claim_the_address_and_a_hung_one_keeps_it(directory
     with PairLab(directory) as lab:
         first, second = lab.boot_both()
         takeovers = count_takeovers(read_log(second))
-        settled_log = read_log(first)
         try:
-            for _ in range(SLOW_ROUNDS):  # the pauses are the fault, and fall on every phase of keepalived's interval
-                first.agent.send_signal(signal.SIGSTOP)
-                time.sleep(SLOW_PAUSE_S)
-                first.agent.send_signal(signal.SIGCONT)
-                assert first.is_ready
-                time.sleep(SLOW_PAUSE_S / 4)
-            assert "VRRP_Script(must_keep_address) succeeded" not in read_log(first).removeprefix(settled_log)
             first.agent.send_signal(signal.SIGSTOP)
             lab.wait_for("keepalived misses the agent", lambda: has_script_failed(read_log(first), "has_the_flows"))
             assert read_priority(read_log(first)) == PRIORITY_MAX
+            first.agent.send_signal(signal.SIGCONT)
+            lab.wait_until_settled()
+            lab.wait_for("the claim has ended", lambda: has_script_failed(read_log(first), "must_keep_address"))
+            settled_log = read_log(first)
+
+            first.agent.send_signal(signal.SIGSTOP)
+            wait_until(lambda: max(list_waiting_checks(first).values(), default=0) >= SLOW_RESPONSE_S, "a check waits")
+            delayed = list_waiting_checks(first).keys()
+            first.agent.send_signal(signal.SIGCONT)
+            wait_until(lambda: not delayed & list_waiting_checks(first).keys(), "that check has ended")
+            first.agent.send_signal(signal.SIGSTOP)
+            # keepalived starts the next check only after it has logged the result of that one.
+            wait_until(lambda: list_waiting_checks(first), "the next check waits")
+            assert "VRRP_Script(must_keep_address) succeeded" not in read_log(first).removeprefix(settled_log)
         finally:
             first.agent.send_signal(signal.SIGCONT)
         lab.wait_until_settled()
