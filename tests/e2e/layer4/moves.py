@@ -111,6 +111,15 @@ def read_service(node: Node) -> Any:
     return services[0] if services else {"balancers": (), "scenarios": (), "outcome": "unknown"}
 
 
+def wait_until_tested(node: Node) -> None:
+    """Waits until the probes have passed on every path that a takeover needs."""
+
+    def list_untested() -> list[str]:
+        return [path for item in read_service(node)["scenarios"] for path in item["untested"]]
+
+    wait_until(lambda: not list_untested(), lambda: f"not tested: {list_untested()}", timeout_s=TIMEOUT_S, poll_s=0.5)
+
+
 def wait_for_states(node: Node, *states: str) -> None:
     wait_until(
         lambda: [item["state"] for item in read_service(node)["balancers"]] == [*states],

@@ -8,7 +8,14 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.e2e.layer4.echo import PORT, TCP, assert_all_work, open_flows
-from tests.e2e.layer4.moves import BusyClients, assert_moves, read_service, wait_for_cause, wait_for_states
+from tests.e2e.layer4.moves import (
+    BusyClients,
+    assert_moves,
+    read_service,
+    wait_for_cause,
+    wait_for_states,
+    wait_until_tested,
+)
 from tests.e2e.layer4.routed_lab import SOURCES, RoutedLab, describe_echo, start_echo_servers
 from tests.e2e.layer4.sites import SERVICE, TIMEOUT_S
 from tests.support.doc_examples import read_commands
@@ -65,6 +72,7 @@ def test_evacuation_needs_the_other_site_and_loses_no_connection(tmp_path_factor
         lab.wait_for("the agent is withdrawn", lambda: remote.status["problem"].startswith("withdrawn: "))
         lab.restart_bird(remote.host)
         wait_until_safe(lab)
+        wait_until_tested(node)
 
         run_procedure(lab, "evacuate a datacenter")
         assert lab.list_next_hops(lab.routers[1], SERVICE) == {"10.9.9.2"}
