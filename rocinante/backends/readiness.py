@@ -1,7 +1,8 @@
 """What a balancer reports about its ability to take over from the others, and to be replaced by them."""
 
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from rocinante.backends.evacuation.window import TrafficWindow
@@ -38,15 +39,22 @@ class PathFault(NamedTuple):
     """The cause and the remedy for one of them."""
 
 
-class PathResults(dict[str, PathFault]):
-    """A gateway's path faults by service. A path that has neither a fault nor passed its probes is untested."""
+@dataclass(frozen=True, slots=True)
+class PathResults(Mapping[str, PathFault]):
+    """Maps a gateway's services to their path faults. A path that has neither a fault nor passed is untested."""
 
-    def __init__(
-        self, faults: Iterable[tuple[str, PathFault]] = (), passed: Mapping[str, tuple[int, ...]] = frozendict()
-    ) -> None:
-        super().__init__(faults)
-        self.passed = passed
-        """`Readiness.passed_successors` for each service."""
+    faults: Mapping[str, PathFault] = frozendict()
+    passed: Mapping[str, tuple[int, ...]] = frozendict()
+    """`Readiness.passed_successors` for each service."""
+
+    def __getitem__(self, service: str) -> PathFault:
+        return self.faults[service]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.faults)
+
+    def __len__(self) -> int:
+        return len(self.faults)
 
 
 def hash_return_address(address: str) -> int:

@@ -228,7 +228,7 @@ class WanProbe:
             if reasons := dict(self._describe_faults(service, used, paths, sources)):
                 faults[name] = PathFault(tuple(sorted(reasons)), reasons[min(reasons)])
             passed[name] = tuple(sorted(set(self._list_passed(service, connected, paths, sources)) - reasons.keys()))
-        return PathResults(faults.items(), passed)
+        return PathResults(faults, passed)
 
     def _describe_faults(
         self, service: ServicePlan, used: Collection[Target], paths: ReturnPaths, sources: _Sources

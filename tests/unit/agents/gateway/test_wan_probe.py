@@ -182,7 +182,9 @@ def test_two_of_three_lost_probes_are_no_fault(network):
 def test_path_is_untested_until_its_probes_arrive_and_after_they_stop(network):
     network.run(1)
     assert not network.list_passed()
+    untested = network.owner.probe.faults
     network.run(4)
+    assert network.owner.probe.faults != untested  # the upkeep reports only a change
     assert network.list_passed() == (SUCCESSOR_HASH,)
     network.successor.path = lambda packet: None if packet.destination == BACKEND else packet
     assert not network.run(30)
