@@ -50,6 +50,8 @@ USAGE_LISTED_MAX: Final = 10
 DATACENTER_RECORD_RENEWAL_MS: Final = 3_600_000
 RETURN_ADDRESS_RECORDS_MAX: Final = 1_024
 """Number of a service's return addresses that outlast their reports."""
+RETURN_PREFIX_ADDRESSES_MAX: Final = 16
+"""Number of addresses in a gateway's return prefix. Every gateway announces a host route for each."""
 BACKEND_LINK_LAG_MS_MAX: Final = 5_000
 """Lag above which a drain cannot be confirmed for a datacenter, because its newest sessions are unknown."""
 CHECK_TIMEOUT_MS_MAX: Final = 3_600_000

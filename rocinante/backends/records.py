@@ -114,7 +114,7 @@ class BalancerReport(NamedTuple):
     cookie_scopes: tuple[int, ...] = ()
     """A hash of each Path and Domain with which it has seen the learned cookie set."""
     return_addresses: tuple[str, ...] = ()
-    """The source addresses that a gateway gives its balanced flows."""
+    """The source addresses that a gateway gives its balanced flows. A prefix follows its first address."""
     next_report_ms: int = 0
     """The age at which the report is outdated, because one of its holds has ended. 0 if none ends soon."""
     forget_after_ms: int = 0
@@ -129,6 +129,8 @@ class BalancerReport(NamedTuple):
     readiness: Readiness = NOT_REPORTED
     ttl_ms: int = 0
     """The idle time after which its connections delay no drain, or 0 if they always do."""
+    knows_return_prefixes: bool = False
+    """Whether it is a gateway that would continue the flows of every address of a prefix."""
 
     @property
     def silent_after_ms(self) -> int:

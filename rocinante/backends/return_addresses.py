@@ -3,12 +3,15 @@
 Flows keep their address after its gateway has retired, and a report can be deleted before any other gateway has read
 it. The leader therefore also keeps a record of each address for a week."""
 
+import ipaddress
 from collections import Counter
+from collections.abc import Iterable
+from contextlib import suppress
 
 from rocinante.backends import constants
 from rocinante.backends.index import ServiceIndex
 from rocinante.backends.records import ABSENCE_MS_MAX
-from rocinante.flows import FlowRecord
+from rocinante.flows import FlowRecord, format_address
 from rocinante.flows.session import StatusKind, status_flow
 
 
@@ -49,6 +52,26 @@ def list_shared_return_addresses(service: ServiceIndex) -> tuple[str, ...]:
         address
         for balancer in running
         if (last := newest[balancer.report.host]) is balancer or balancer.updated_ms >= last.report.started_ms
-        for address in balancer.report.return_addresses
+        for address in _expand_prefixes(balancer.report.return_addresses)
     )
     return tuple(sorted(address for address, count in owners.items() if count > 1))
+
+
+def allows_return_prefixes(service: ServiceIndex) -> bool:
+    """Returns whether the service has routed gateways, and each would continue all flows of a prefix. One of 0.11 knows
+    only the first address, and its reports would have no room for the others."""
+    reports = (balancer.report for balancer in service.balancers.values() if not balancer.is_absent)
+    return {report.knows_return_prefixes for report in reports if report.return_addresses} == {True}
+
+
+def _expand_prefixes(texts: Iterable[str]) -> set[str]:
+    addresses = set()
+    for text in texts:
+        if "/" not in text:
+            addresses.add(text)
+            continue
+        with suppress(ValueError):
+            network = ipaddress.ip_network(text)
+            if network.num_addresses <= constants.RETURN_PREFIX_ADDRESSES_MAX:
+                addresses.update(format_address(address.packed) for address in network)
+    return addresses

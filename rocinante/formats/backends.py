@@ -129,7 +129,9 @@ class ServiceStatus:
     excluded: Annotated[
         tuple[str, ...], "The names in `exclude` that match a host of the service, or a datacenter"
     ] = ()
-    return_addresses: Annotated[tuple[str, ...], "The source addresses that its gateways give their flows"] = ()
+    return_addresses: Annotated[
+        tuple[str, ...], "The source addresses and prefixes that its gateways give their flows"
+    ] = ()
     absent: Annotated[tuple[str, ...], "The silent and stopped balancers, for which every drain will wait"] = ()
     shared_return_addresses: Annotated[
         tuple[str, ...], "Those that several running gateways have, as a VRRP pair does"
@@ -137,6 +139,9 @@ class ServiceStatus:
     retired_return_addresses: Annotated[
         tuple[str, ...], "Those that gateways had within the last week, and that none reports any more"
     ] = ()
+    allows_return_prefixes: Annotated[
+        bool, "Whether all its gateways know every address of a prefix, and not only the first"
+    ] = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -127,6 +127,7 @@ class Gateway(Host):
         self.reaches_cluster = True
         self.reported = ADDRESSES[1:]
         self.shared = self.retired = ()
+        self.allows_prefixes = True
         self.links = []
         self.drops_requests = False
         self.firewall_generation = 0
@@ -146,7 +147,7 @@ class Gateway(Host):
     def _create_host(self):
         self.plan = None
         self.return_paths = NO_RETURN_PATHS
-        self.return_check = ReturnPathCheck(self.own, lambda requests: dict.fromkeys(requests, self.gets_responses))
+        self.return_check = ReturnPathCheck(self.own, lambda requests, _: dict.fromkeys(requests, self.gets_responses))
         host = GatewayHost(
             self.replication,
             self,
@@ -227,6 +228,7 @@ class Gateway(Host):
                 return_addresses=self.reported,
                 shared_return_addresses=self.shared,
                 retired_return_addresses=self.retired,
+                allows_return_prefixes=self.allows_prefixes,
             )
         ]
 

@@ -31,10 +31,10 @@ rocinante_gateways:
       networks: [203.0.113.0/24, 10.255.0.0/16]
   hosts:
     # A return address is on no interface. BGP routes it to its gateway.
-    dc1-gateway1: {ansible_host: 192.0.2.21, rocinante_gateway_return_addresses: [10.255.1.1]}
-    dc1-gateway2: {ansible_host: 192.0.2.22, rocinante_gateway_return_addresses: [10.255.1.2]}
-    dc2-gateway1: {ansible_host: 198.51.100.21, rocinante_gateway_return_addresses: [10.255.2.1]}
-    dc2-gateway2: {ansible_host: 198.51.100.22, rocinante_gateway_return_addresses: [10.255.2.2]}
+    dc1-gateway1: {ansible_host: 192.0.2.21, rocinante_gateway_return_addresses: [10.255.1.16/28]}
+    dc1-gateway2: {ansible_host: 192.0.2.22, rocinante_gateway_return_addresses: [10.255.1.32/28]}
+    dc2-gateway1: {ansible_host: 198.51.100.21, rocinante_gateway_return_addresses: [10.255.2.16/28]}
+    dc2-gateway2: {ansible_host: 198.51.100.22, rocinante_gateway_return_addresses: [10.255.2.32/28]}
 dc1:
   vars:
     rocinante_datacenter: dc1

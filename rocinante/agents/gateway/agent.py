@@ -18,7 +18,7 @@ from rocinante.agents.gateway.host import GatewayHost
 from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.packet_injector import PacketInjector
 from rocinante.agents.gateway.prerequisites import NO_ANNOUNCER, list_missing_prerequisites, list_return_problems
-from rocinante.agents.gateway.return_addresses import KnownReturnAddresses
+from rocinante.agents.gateway.return_addresses import KnownReturnAddresses, describe_own_addresses
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.system_queries import SystemQueries
 from rocinante.agents.gateway.tcp_reset import ResetSender
@@ -29,7 +29,6 @@ from rocinante.agents.state_file import JsonStateFile
 from rocinante.agents.writer import ClientFlowCluster
 from rocinante.backends.records import CONNTRACK_AGENT
 from rocinante.client import Client
-from rocinante.flows import format_address
 
 
 class BalancingGatewayAgent(ConntrackAgent):
@@ -84,7 +83,7 @@ class BalancingGatewayAgent(ConntrackAgent):
             state_directory=options.state_directory,
             uses_last_valid=options.uses_last_valid,
             control=options.control,
-            return_addresses=tuple(sorted(map(format_address, own))),
+            return_addresses=describe_own_addresses(own),
             list_used_return_addresses=self._upkeep.list_used_addresses,
             take_scanned_counts=self._plane.take_scanned_counts,
             get_idle_times=lambda: self._plane.idle_times,

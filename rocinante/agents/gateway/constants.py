@@ -49,6 +49,7 @@ UPKEEP_INTERVAL_S: Final = 1.0
 UPKEEP_TIMEOUT_S: Final = 1.0
 """The pause between the rounds of upkeep.py, and the time limit of each of its requests and tests."""
 RETURN_ADDRESSES_MAX: Final = 256
+"""Number of other gateways' return addresses that a gateway knows. A prefix counts as one."""
 RETURN_PORTS: Final = range(1_024, 65_536)
 """The source ports of a return address. Without a range, clients with a low port would share a few hundred."""
 RETURN_PORTS_USED_MAX: Final = 50_000

@@ -1,19 +1,24 @@
 """Tests whether the backends' responses to the return address reach this gateway.
 
 Health checks come from the host's own address, so they pass without that route. A test contacts a backend from both
-addresses. It fails if only the host's own gets a response, and so says nothing about a backend that is down."""
+addresses. It fails if only the host's own gets a response, and so says nothing about a backend that is down.
+
+The first address of a prefix decides whether the gateway serves. Each round also tests one alias at one backend. A
+fault there is only reported, because the flows of the other addresses work."""
 
 import errno
 import select
 import socket
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 
 from rocinante.agents.balancer.readiness import BGP_STOPPED, BgpState
 from rocinante.agents.balancer.serving import PASSED, UNKNOWN, Finding, Outcome, get_ip_version
 from rocinante.agents.gateway import constants
-from rocinante.agents.gateway.return_rules import TEST_PRIORITY
+from rocinante.agents.gateway.return_addresses import split_prefixes
+from rocinante.agents.gateway.return_rules import ALIAS_TEST_PRIORITIES, TEST_PRIORITY
 from rocinante.agents.half_open import prepare_half_open
 from rocinante.backends.flow_planner import Plan
 from rocinante.flows import Backend, format_address
@@ -22,7 +27,7 @@ Requests = Mapping[Backend, bytes]
 """The datagram for each backend, or b"" to connect with TCP."""
 
 
-def contact_backends(requests: Requests) -> dict[Backend, bool]:
+def contact_backends(requests: Requests, test_priority: int = TEST_PRIORITY) -> dict[Backend, bool]:
     """Returns whether each backend has responded to the return address. Omits those that have not responded at all."""
     results: dict[Backend, bool] = {}
     pending = {}
@@ -32,7 +37,7 @@ def contact_backends(requests: Requests) -> dict[Backend, bool]:
             family = socket.AF_INET if len(backend.address) == 4 else socket.AF_INET6
             kind = socket.SOCK_DGRAM if datagram else socket.SOCK_STREAM
             with suppress(OSError):  # there is no route, or no file descriptor
-                for priority in (TEST_PRIORITY, 0):
+                for priority in (test_priority, 0):
                     sock = stack.enter_context(socket.socket(family, kind | socket.SOCK_NONBLOCK))
                     sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, priority)
                     if not datagram:
@@ -59,9 +64,17 @@ class ReturnPathCheck:
     """Tests the backends' hosts in turns, including other datacenters', whose flows may move here."""
 
     def __init__(
-        self, own: Iterable[bytes], contact: Callable[[Requests], Mapping[Backend, bool]] = contact_backends
+        self, own: Iterable[bytes], contact: Callable[[Requests, int], Mapping[Backend, bool]] = contact_backends
     ) -> None:
-        self._own = {get_ip_version(address): address for address in own}
+        prefixes = split_prefixes(own)
+        self._own = {get_ip_version(prefix[0]): prefix[0] for prefix in prefixes}
+        self._aliases = deque(
+            item for prefix in prefixes for item in zip(prefix[1:], ALIAS_TEST_PRIORITIES, strict=False)
+        )
+        """Each with the priority that selects it. The first is tested until it passes."""
+        self._alias_failures = 0
+        self._alias_problem = ""
+        self.tests_aliases = False
         self._contact = contact
         self._failures: dict[Backend, int | None] = {}
         """The consecutive failures of each backend, or None if it was silent. The next one to test comes first."""
@@ -76,14 +89,14 @@ class ReturnPathCheck:
 
     @property
     def problem(self) -> str:
-        return self._describe_duplicate() or self._problem
+        return self._describe_duplicate() or self._problem or self._alias_problem
 
     def run_round(self, plan: Plan) -> None:
         requests = self._list_requests(plan)
         failures = {backend: count for backend, count in self._failures.items() if backend in requests}
         due = [*(backend for backend in requests if backend not in failures), *failures]
         due = due[: constants.RETURN_TEST_BACKENDS]
-        results = self._contact({backend: requests[backend] for backend in due})
+        results = self._contact({backend: requests[backend] for backend in due}, TEST_PRIORITY)
         self.has_just_failed = bool(results) and not any(results.values())
         for backend in due:
             previous = failures.pop(backend, None) or 0
@@ -93,6 +106,24 @@ class ReturnPathCheck:
         self.finding = Finding.combine(results_by_family)
         reasons = (item.reason for item in (self.finding, *results_by_family.values()) if item.reason)
         self._problem = next(reasons, self._problem if self.finding.outcome is Outcome.UNKNOWN else "")
+        if self._aliases and self.tests_aliases and requests:
+            self._test_alias({backend: requests[backend] for backend in due if results.get(backend)})
+        else:
+            self._alias_failures, self._alias_problem = 0, ""
+
+    def _test_alias(self, passed: Requests) -> None:
+        """`passed` has the backends that have just responded to a first address."""
+        alias, priority = self._aliases[0]
+        backends = [backend for backend in passed if len(backend.address) == len(alias)]
+        backend = backends[0] if backends else None
+        result = None if backend is None else self._contact({backend: passed[backend]}, priority).get(backend)
+        if backend is not None and result is False:
+            self._alias_failures += 1
+            if self._alias_failures >= constants.RETURN_TEST_FAILURES:
+                self._alias_problem = self._alias_problem or _describe_missing_route(backend, alias)
+        elif result or not self._alias_failures:  # a family without backends must not block the other's tests
+            self._aliases.rotate(-1)
+            self._alias_failures, self._alias_problem = 0, ""
 
     def _judge_family(self, version: int) -> Finding:
         """A result that has passed names a backend that fails while others do not."""
@@ -124,10 +155,15 @@ class ReturnPathCheck:
         return ""
 
     def _describe_failure(self, backend: Backend, *, is_complete: bool) -> str:
-        address = format_address(self._own[get_ip_version(backend.address)])
+        address = self._own[get_ip_version(backend.address)]
         if is_complete and self.bgp is BgpState.STOPPED:
-            return f"withdrawn: {BGP_STOPPED}, so the responses to {address} do not reach this host"
-        return (
-            f"{backend.host} responds to this host, but not to its return address {address}: "
-            f"add a route for {address} or start BGP and rocinante-announce, and allow it in the firewalls"
-        )
+            return f"withdrawn: {BGP_STOPPED}, so the responses to {format_address(address)} do not reach this host"
+        return _describe_missing_route(backend, address)
+
+
+def _describe_missing_route(backend: Backend, address: bytes) -> str:
+    text = format_address(address)
+    return (
+        f"{backend.host} responds to this host, but not to its return address {text}: "
+        f"add a route for {text} or start BGP and rocinante-announce, and allow it in the firewalls"
+    )

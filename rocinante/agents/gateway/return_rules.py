@@ -9,14 +9,19 @@ request is already translated and so matches no entry, and a response may preced
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
+from rocinante.agents.balancer.serving import get_ip_version
 from rocinante.agents.gateway.constants import RETURN_PORTS
+from rocinante.agents.gateway.return_addresses import Prefix, split_prefixes
+from rocinante.backends.constants import RETURN_PREFIX_ADDRESSES_MAX
 from rocinante.backends.flow_planner import Plan
 from rocinante.backends.settings import Protocol
 from rocinante.flows import Backend, format_address
 
 TEST_PRIORITY: Final = 0x526F6369
 """The SO_PRIORITY of the agent's own sockets that get the return address. A mark could match a routing rule."""
-_TEST_MATCH: Final = f"meta priority {TEST_PRIORITY >> 16:x}:{TEST_PRIORITY & 0xFFFF:x}"
+ALIAS_TEST_PRIORITIES: Final = range(0x526F7401, 0x526F7400 + RETURN_PREFIX_ADDRESSES_MAX)
+"""The same for each alias of a prefix."""
+_CLIENT_SEED: Final = 0x526F6372
 PROBE_PRIORITY: Final = 0x526F636C
 """The SO_PRIORITY of the packets of wan_probe.py, which are not tracked."""
 SOURCE_TEST_PORT: Final = 598
@@ -46,10 +51,23 @@ _ICMP_ERROR_DESTINATIONS: Final = {
 
 class ReturnPaths(NamedTuple):
     own: frozenset[bytes] = frozenset()
-    """At most one address of each family."""
+    """The addresses of at most one prefix of each family."""
     others: frozenset[bytes] = frozenset()
     transit_interfaces: frozenset[int] = frozenset()
     """The indexes of the interfaces that lead to other gateways, and not to the clients."""
+    aliases: frozenset[bytes] = frozenset()
+    """Those of `own` and `others` that are not the first address of their prefix."""
+    uses_aliases: bool = False
+    """Whether new flows get the own aliases too."""
+
+    @property
+    def sources(self) -> frozenset[bytes]:
+        """The addresses that new flows get."""
+        return self.own if self.uses_aliases else self.own - self.aliases
+
+    def without_aliases(self) -> ReturnPaths:
+        """Returns one address for each gateway and family."""
+        return ReturnPaths(self.own - self.aliases, self.others - self.aliases, self.transit_interfaces)
 
 
 NO_RETURN_PATHS: Final = ReturnPaths()
@@ -65,20 +83,29 @@ def build_return_chains(plan: Plan, paths: ReturnPaths) -> dict[str, tuple[str, 
             transit += _build_transit_rules(plan, paths, size)
             transit.append(f"iif != lo {header} saddr {addresses} drop")
             returns.append(f"ct state invalid,new {header} daddr {addresses} drop")  # the router would send it back
-    sources = tuple(rule for address in sorted(paths.own) for rule in _build_source_rules(plan, address))
+    prefixes = split_prefixes(paths.sources)
+    sources = tuple(rule for prefix in prefixes for rule in _build_source_rules(plan, prefix))
     # Even a stalled agent must not complete a test's handshake, because the clients share its address (half_open.py).
+    priorities = TEST_PRIORITY, *ALIAS_TEST_PRIORITIES[: max(map(len, prefixes)) - 1]
     tests = (
-        f"{_TEST_MATCH} tcp flags & (syn | rst) == 0 drop",
-        f"meta priority {PROBE_PRIORITY >> 16:x}:{PROBE_PRIORITY & 0xFFFF:x} notrack",
+        *(f"{_match_priority(priority)} tcp flags & (syn | rst) == 0 drop" for priority in priorities),
+        f"{_match_priority(PROBE_PRIORITY)} notrack",
     )
-    probes = tuple(rule for address in sorted(paths.own) for rule in _build_probe_rules(plan, address))
-    return {"sources": sources, "probes": probes, "transit": tuple(transit), "returns": tuple(returns), "tests": tests}
+    probes = tuple(rule for prefix in prefixes for rule in _build_probe_rules(plan, prefix[0]))
+    chains = {"sources": sources, "probes": probes, "transit": tuple(transit), "returns": tuple(returns)}
+    for prefix in prefixes:
+        chains |= _build_prefix_chains(prefix)
+    return chains | {"tests": tests}
+
+
+def _match_priority(priority: int) -> str:
+    return f"meta priority {priority >> 16:x}:{priority & 0xFFFF:x}"
 
 
 def _build_probe_rules(plan: Plan, address: bytes) -> Iterator[str]:
     """Records what arrives for wan_probe.py. The later rules drop it, like any packet without a flow."""
     header = _HEADERS[len(address)]
-    version = 4 if len(address) == 4 else 6
+    version = get_ip_version(address)
     own = f"{header} daddr {format_address(address)}"
     yield f"{own} th dport {SOURCE_TEST_PORT} update @sources{version} {{ {_SOURCE_KEY.format(header)} }}"
     yield f"{own} udp dport {NOTICE_PORT} update @notices {{ {_NOTICE_KEY} }}"
@@ -86,18 +113,48 @@ def _build_probe_rules(plan: Plan, address: bytes) -> Iterator[str]:
         yield f"{header} saddr . th sport {backends} update @responses{version} {{ {_RESPONSE_KEY.format(header)} }}"
 
 
-def _build_source_rules(plan: Plan, address: bytes) -> Iterator[str]:
-    header = _HEADERS[len(address)]
-    # By default, the kernel keeps the client's port or tries those after it, and so fails while many are free.
-    translation = f"snat {header} to {Backend(address, RETURN_PORTS[0])}-{RETURN_PORTS[-1]} fully-random"
-    frontends = [frontend for service in plan.values() for frontend in service.config.frontends]
+def _build_source_rules(plan: Plan, prefix: Prefix) -> Iterator[str]:
+    first = prefix[0]
+    header = _HEADERS[len(first)]
+    version = get_ip_version(first)
+    if len(prefix) > 1:
+        yield f"meta nfproto ipv{version} meta priority != none jump aliases{version}"
     for protocol in (Protocol.TCP, Protocol.UDP):
-        match = f"meta nfproto ipv{4 if len(address) == 4 else 6} meta l4proto {protocol}"
-        yield f"{match} {_TEST_MATCH} {translation}"
-        for item in frontends:  # nft 1.0.6 lists a set of original ports in a form that it cannot load
-            if item.protocol is protocol and len(item.address.address) == len(address):
-                original = f"ct original {header} daddr {item.address.host} ct original proto-dst {item.address.port}"
-                yield f"{match} ct status dnat {original} {translation}"
+        match = f"meta nfproto ipv{version} meta l4proto {protocol}"
+        yield f"{match} {_match_priority(TEST_PRIORITY)} {_translate(first)}"
+        for service in plan.values():
+            # A server with extra ports, as for FTP, expects all flows of a client from one address.
+            chain = f"{'client' if service.config.extra_ports else 'random'}{version}"
+            action = f"goto {chain}" if len(prefix) > 1 else _translate(first)
+            # nft 1.0.6 lists a set of original ports in a form that it cannot load.
+            for item in service.config.frontends:
+                if item.protocol is protocol and len(item.address.address) == len(first):
+                    listen = item.address
+                    original = f"ct original {header} daddr {listen.host} ct original proto-dst {listen.port}"
+                    yield f"{match} ct status dnat {original} {action}"
+
+
+def _build_prefix_chains(prefix: Prefix) -> dict[str, tuple[str, ...]]:
+    """Returns the chains that choose an address. From a range, the kernel would choose by the client's address, and so
+    leave all clients behind one NAT the ports of one address."""
+    if len(prefix) == 1:
+        return {}
+    size, version, header = len(prefix), get_ip_version(prefix[0]), _HEADERS[len(prefix[0])]
+    *translations, last = (f"meta l4proto {{ tcp, udp }} {_translate(address)}" for address in prefix)
+    by_chance = (f"numgen random mod {size - index} == 0 {rule}" for index, rule in enumerate(translations))
+    client_hash = f"jhash {header} saddr mod {size} seed {_CLIENT_SEED:#x}"
+    by_client = (f"{client_hash} == {index} {rule}" for index, rule in enumerate(translations))
+    tests = zip(ALIAS_TEST_PRIORITIES, [*translations[1:], last], strict=False)
+    return {
+        f"random{version}": (*by_chance, last),
+        f"client{version}": (*by_client, last),
+        f"aliases{version}": tuple(f"{_match_priority(priority)} {rule}" for priority, rule in tests),
+    }
+
+
+def _translate(address: bytes) -> str:
+    # By default, the kernel keeps the client's port or tries those after it, and so fails while many are free.
+    return f"snat {_HEADERS[len(address)]} to {Backend(address, RETURN_PORTS[0])}-{RETURN_PORTS[-1]} fully-random"
 
 
 def _build_transit_rules(plan: Plan, paths: ReturnPaths, size: int) -> Iterator[str]:

@@ -12,6 +12,7 @@
 | closes | records the connections that close while no agent runs, because their entries soon expire |
 | output | records the connections for which the agent sends a probe (tcp_reset.py) |
 | sources, transit, probes, returns, tests | only with a return address (return_rules.py) |
+| random4, client4, aliases4, and the same with 6 | choose an address of a return prefix (return_rules.py) |
 
 A stray packet for a frontend is dropped, because a takeover may be about to install its connection, and the host would
 respond with a reset. Only the packets of a connection that was cut get a reset."""

@@ -14,7 +14,7 @@ from rocinante.agents.gateway.data_plane import NftablesDataPlane
 from rocinante.agents.gateway.forward_probe import ForwardProbe, Injector
 from rocinante.agents.gateway.host import GatewayHost
 from rocinante.agents.gateway.lost_connections import ConnectionRecovery
-from rocinante.agents.gateway.return_addresses import KnownReturnAddresses
+from rocinante.agents.gateway.return_addresses import KnownReturnAddresses, select_used
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.agents.gateway.stalls import StallTracker
@@ -108,8 +108,7 @@ class GatewayUpkeep:
     def list_used_addresses(self) -> tuple[str, ...]:
         """Returns the other return addresses that flows have, for this gateway's reports. A new gateway thus learns
         the address of one that has retired. Thread-safe."""
-        used = self._addresses.others.intersection(self._plane.used_return_addresses or ())
-        return tuple(sorted(map(format_address, used)))
+        return self._addresses.list_used(self._plane.used_return_addresses or frozenset())
 
     def _check_forwarding(self, now_s: float) -> None:
         if (plan := self._plane.plan) is not None:
@@ -122,7 +121,7 @@ class GatewayUpkeep:
         """The active gateway of a pair tests for both, because they have the same return address."""
         tested = {} if self._gateway.is_standby else plan
         is_moving = self._host.take_move_notice()
-        paths = self._plane.return_paths
+        paths = self._plane.return_paths.without_aliases()
         self._wan_probe.run_round(tested, paths, self._plane.carried_counts, now_s, is_urgent=is_moving)
         self._host.path_faults = self._wan_probe.faults
         self._host.probe_rounds = self._host.probe_rounds + 1 if is_moving else 0
@@ -152,7 +151,9 @@ class GatewayUpkeep:
                 used = self._plane.used_return_addresses
                 retired = {address for found in reported.values() for address in found.retired_return_addresses}
                 # A host may have a retired address by now, so it counts only if flows use it.
-                needed = retired.intersection(map(format_address, used or ()))
+                needed = select_used(retired, used or ())
+                if statuses := [found for found in reported.values() if found.return_addresses]:
+                    self._addresses.uses_aliases = all(found.allows_return_prefixes for found in statuses)
                 self._addresses.update(listed | needed, used if is_counted else None)
 
     def _find_duplicates(self) -> list[str]:
@@ -163,9 +164,12 @@ class GatewayUpkeep:
         )
 
     def _update_return_paths(self) -> None:
-        others = self._addresses.others
-        interfaces = self._queries.find_transit_interfaces(others)
-        self._plane.set_return_paths(ReturnPaths(self._addresses.own, others, interfaces))
+        known = self._addresses
+        interfaces = self._queries.find_transit_interfaces(known.others - known.aliases)
+        self._plane.set_return_paths(
+            ReturnPaths(known.own, known.others, interfaces, known.aliases, known.uses_aliases)
+        )
+        self._return_check.tests_aliases = known.uses_aliases
 
     def _reset_stalled_connections(self, now_s: float) -> None:
         is_unlinked = now_s < self._unlinked_s + UNLINKED_QUERY_INTERVAL_S

@@ -106,9 +106,9 @@ ServicesOption = Annotated[
 ReturnAddressesOption = Annotated[
     list[str] | None,
     option(
-        "--return-address IP",
-        "With --services, the source address of the flows that this gateway balances. It must be routed to this "
-        "gateway or its VRRP pair. Repeat it for IPv6.",
+        "--return-address IP[/LENGTH]",
+        "With --services, the source address of the flows that this gateway balances, or a prefix of up to 16 "
+        "addresses. It must be routed to this gateway or its VRRP pair. Repeat it for IPv6.",
     ),
 ]
 SyncDelayOption = Annotated[

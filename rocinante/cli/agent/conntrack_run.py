@@ -15,7 +15,7 @@ from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.sysctl import check_sysctls
 from rocinante.agents.gateway.agent import BalancingGatewayAgent
-from rocinante.agents.gateway.return_addresses import parse_return_address
+from rocinante.agents.gateway.return_addresses import parse_return_prefix
 from rocinante.agents.runner import Agent
 from rocinante.agents.writer import ClientFlowCluster
 from rocinante.cli.agent.groups import check_zone_collision, format_location
@@ -75,12 +75,12 @@ def _create_agent(runner: AgentRunner[ClientFlowCluster], options: ConntrackOpti
 def parse_return_addresses(texts: list[str]) -> frozenset[bytes]:
     """Raises InvalidArgument."""
     try:
-        addresses = frozenset(map(parse_return_address, texts))
+        prefixes = set(map(parse_return_prefix, texts))
     except FlowError as error:
         raise InvalidArgument("--return-address", error.problem) from None
-    if len(set(map(len, addresses))) < len(addresses):
-        raise InvalidArgument("--return-address", "accepts one IPv4 and one IPv6 address")
-    return addresses
+    if len({len(prefix[0]) for prefix in prefixes}) < len(prefixes):
+        raise InvalidArgument("--return-address", "accepts one IPv4 and one IPv6 address or prefix")
+    return frozenset(address for prefix in prefixes for address in prefix)
 
 
 def build_replication_scope(

@@ -126,6 +126,7 @@ class StatusPublisher:
             cookie_scopes=cookie_scopes,
             return_addresses=return_addresses,
             used_return_addresses=used_return_addresses,
+            knows_return_prefixes=bool(return_addresses),
             forget_after_ms=round(1000 * forget_after_s),
             ttl_ms=math.ceil(1000 * ttl_s),
             service_count=service_count,

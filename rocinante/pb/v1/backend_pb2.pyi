@@ -161,7 +161,7 @@ class ListBackendsResponse(_message.Message):
     def __init__(self, services: _Optional[_Iterable[_Union[ServiceStatus, _Mapping]]] = ...) -> None: ...
 
 class ServiceStatus(_message.Message):
-    __slots__ = ("name", "balancers", "unconfirmed", "backends", "warnings", "excluded", "return_addresses", "absent", "shared_return_addresses", "retired_return_addresses")
+    __slots__ = ("name", "balancers", "unconfirmed", "backends", "warnings", "excluded", "return_addresses", "absent", "shared_return_addresses", "retired_return_addresses", "allows_return_prefixes")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BALANCERS_FIELD_NUMBER: _ClassVar[int]
     UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
@@ -172,6 +172,7 @@ class ServiceStatus(_message.Message):
     ABSENT_FIELD_NUMBER: _ClassVar[int]
     SHARED_RETURN_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     RETIRED_RETURN_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    ALLOWS_RETURN_PREFIXES_FIELD_NUMBER: _ClassVar[int]
     name: str
     balancers: int
     unconfirmed: _containers.RepeatedScalarFieldContainer[str]
@@ -182,7 +183,8 @@ class ServiceStatus(_message.Message):
     absent: _containers.RepeatedScalarFieldContainer[str]
     shared_return_addresses: _containers.RepeatedScalarFieldContainer[str]
     retired_return_addresses: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., balancers: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ..., backends: _Optional[_Iterable[_Union[BackendStatus, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., excluded: _Optional[_Iterable[str]] = ..., return_addresses: _Optional[_Iterable[str]] = ..., absent: _Optional[_Iterable[str]] = ..., shared_return_addresses: _Optional[_Iterable[str]] = ..., retired_return_addresses: _Optional[_Iterable[str]] = ...) -> None: ...
+    allows_return_prefixes: bool
+    def __init__(self, name: _Optional[str] = ..., balancers: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ..., backends: _Optional[_Iterable[_Union[BackendStatus, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., excluded: _Optional[_Iterable[str]] = ..., return_addresses: _Optional[_Iterable[str]] = ..., absent: _Optional[_Iterable[str]] = ..., shared_return_addresses: _Optional[_Iterable[str]] = ..., retired_return_addresses: _Optional[_Iterable[str]] = ..., allows_return_prefixes: _Optional[bool] = ...) -> None: ...
 
 class BackendStatus(_message.Message):
     __slots__ = ("address", "state", "reason", "changed_by", "changed_ms", "draining_in_file", "datacenters", "health", "observers", "failing", "failures", "sessions", "session_history", "waiting_for", "safe_to_stop", "is_flapping", "holds_sessions", "connections", "remaining", "earliest_end_ms", "gets_new_sessions", "drains_itself", "owner", "deadline_ms", "cut_sessions", "cut_connections", "deadline_ends_wait", "deadline_warning", "idle_ms", "idle_connections")
@@ -413,7 +415,7 @@ class MoveRecord(_message.Message):
     def __init__(self, role: _Optional[str] = ..., move: _Optional[_Union[TrafficMove, _Mapping]] = ..., sampling: _Optional[int] = ..., held_phase: _Optional[str] = ...) -> None: ...
 
 class BalancerReport(_message.Message):
-    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions", "counts_connections", "problem", "started_ms", "stopped_ms", "cookie_scopes", "return_addresses", "next_report_ms", "forget_after_ms", "host_marks", "listeners", "service_count", "used_return_addresses", "readiness", "ttl_ms")
+    __slots__ = ("instance", "check_timeout_ms", "entries", "service", "kind", "host", "pid", "intents_digest", "has_failover", "check_group", "skipped_repetitions", "counts_connections", "problem", "started_ms", "stopped_ms", "cookie_scopes", "return_addresses", "next_report_ms", "forget_after_ms", "host_marks", "listeners", "service_count", "used_return_addresses", "readiness", "ttl_ms", "knows_return_prefixes")
     class Entry(_message.Message):
         __slots__ = ("address", "vote", "is_guest", "is_draining", "awaits_sessions", "since_ms", "cause", "stick_servers", "holds_sessions", "is_flapping", "is_occasional", "is_late", "connections", "drains_itself", "loss", "idle_sessions", "owners", "flows", "carried_flows", "idle_s")
         ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -563,6 +565,7 @@ class BalancerReport(_message.Message):
     USED_RETURN_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     READINESS_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_RETURN_PREFIXES_FIELD_NUMBER: _ClassVar[int]
     instance: int
     check_timeout_ms: int
     entries: _containers.RepeatedCompositeFieldContainer[BalancerReport.Entry]
@@ -588,7 +591,8 @@ class BalancerReport(_message.Message):
     used_return_addresses: _containers.RepeatedScalarFieldContainer[str]
     readiness: BalancerReport.Readiness
     ttl_ms: int
-    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ..., counts_connections: _Optional[bool] = ..., problem: _Optional[str] = ..., started_ms: _Optional[int] = ..., stopped_ms: _Optional[int] = ..., cookie_scopes: _Optional[_Iterable[int]] = ..., return_addresses: _Optional[_Iterable[str]] = ..., next_report_ms: _Optional[int] = ..., forget_after_ms: _Optional[int] = ..., host_marks: _Optional[_Iterable[int]] = ..., listeners: _Optional[int] = ..., service_count: _Optional[int] = ..., used_return_addresses: _Optional[_Iterable[str]] = ..., readiness: _Optional[_Union[BalancerReport.Readiness, _Mapping]] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
+    knows_return_prefixes: bool
+    def __init__(self, instance: _Optional[int] = ..., check_timeout_ms: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[BalancerReport.Entry, _Mapping]]] = ..., service: _Optional[str] = ..., kind: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., intents_digest: _Optional[int] = ..., has_failover: _Optional[bool] = ..., check_group: _Optional[int] = ..., skipped_repetitions: _Optional[int] = ..., counts_connections: _Optional[bool] = ..., problem: _Optional[str] = ..., started_ms: _Optional[int] = ..., stopped_ms: _Optional[int] = ..., cookie_scopes: _Optional[_Iterable[int]] = ..., return_addresses: _Optional[_Iterable[str]] = ..., next_report_ms: _Optional[int] = ..., forget_after_ms: _Optional[int] = ..., host_marks: _Optional[_Iterable[int]] = ..., listeners: _Optional[int] = ..., service_count: _Optional[int] = ..., used_return_addresses: _Optional[_Iterable[str]] = ..., readiness: _Optional[_Union[BalancerReport.Readiness, _Mapping]] = ..., ttl_ms: _Optional[int] = ..., knows_return_prefixes: _Optional[bool] = ...) -> None: ...
 
 class ServiceVerdict(_message.Message):
     __slots__ = ("parts", "backends", "groups", "response_wait_ms", "sole_observer", "self_drained", "cookie_scopes", "flapping", "idle_sessions", "is_partitioned", "backends_digest")

@@ -13,6 +13,7 @@ from rocinante.backends.failover_status import check_failover, read_service_fact
 from rocinante.backends.index import Balancer, ServiceIndex
 from rocinante.backends.records import CONNTRACK_AGENT, IPVS_AGENT, PYTHON_BALANCER
 from rocinante.backends.return_addresses import (
+    allows_return_prefixes,
     list_retired_return_addresses,
     list_return_addresses,
     list_shared_return_addresses,
@@ -337,6 +338,7 @@ class BackendDirectory:
             return_addresses=list_return_addresses(service),
             retired_return_addresses=list_retired_return_addresses(service),
             shared_return_addresses=list_shared_return_addresses(service),
+            allows_return_prefixes=allows_return_prefixes(service),
             excluded=tuple(evidence.list_excluded()),
         )
         results = (add_deadline_result(_with_readiness(item, evidence), status, node.now_ms) for item in backends)

@@ -92,7 +92,8 @@ def start_echo_servers(lab: RoutedLab) -> dict[str, EchoServer]:
 
 class RoutedLab(SiteLab):
     """Starts the routers and the clusters. `wan_delay_s` applies to each direction. `software` has the directory of
-    another release for each site that runs one."""
+    another release for each site that runs one. Without `has_prefixes`, a gateway has the single return address
+    10.255.SITE.NUMBER, by which a test recognizes its flows."""
 
     def __init__(
         self,
@@ -102,11 +103,13 @@ class RoutedLab(SiteLab):
         wan_delay_s: float = 0.0,
         wan_mtu: int = 1500,
         software: Mapping[int, Path] | None = None,
+        has_prefixes: bool = False,
     ) -> None:
         super().__init__(directory, surroundings)
         self._software = {1: ROOT, 2: ROOT, **(software or {})}
         self._wan_delay_s = wan_delay_s
         self._wan_mtu = wan_mtu
+        self._has_prefixes = has_prefixes
         self.backends: dict[str, NamespaceHost] = {}
         self.announcers: dict[str, subprocess.Popen[bytes]] = {}
         self._birds: dict[str, subprocess.Popen[bytes]] = {}
@@ -199,17 +202,22 @@ class RoutedLab(SiteLab):
     def add_gateway(self, site: int, number: int) -> Gateway:
         """Boots a gateway with BIRD, but without Rocinante's processes."""
         address = f"10.{site}.1.1{number}"
-        *_, option, own = shlex.split(read_commands("/etc/default/rocinante-conntrack on a routed gateway"))
-        own = own.replace(".1.1", f".{site}.{number}")
         host = self.add_host(f"gateway{site}{number}", f"gate{site}", address)
-        gateway = Gateway(
-            host, self.directory, self.nodes[site], [option, own, option, to_ipv6(own)], self._software[site]
-        )
+        options = self._list_return_options(site, number)
+        gateway = Gateway(host, self.directory, self.nodes[site], options, self._software[site])
         config = read_example("bird.conf").replace("65001", str(65000 + site))
         config = config.replace("10.1.1.11;", f"{address};").replace("10.1.1.1;", f"10.{site}.1.1;")
         self.start_bird(host, config.replace(to_ipv6("10.1.1.1"), to_ipv6(f"10.{site}.1.1")))
         self.gateways.append(gateway)
         return gateway
+
+    def _list_return_options(self, site: int, number: int) -> list[str]:
+        *_, option, prefix = shlex.split(read_commands("/etc/default/rocinante-conntrack on a routed gateway"))
+        if self._has_prefixes and self._software[site] == ROOT:
+            ipv6 = f"2001:db8:255:{site}::{number}0/124"
+            return [option, prefix.replace(".1.16/", f".{site}.{16 * number}/"), option, ipv6]
+        address = f"10.255.{site}.{number}"
+        return [option, address, option, to_ipv6(address)]
 
     def start_rocinante(self, gateway: Gateway) -> None:
         gateway.start_agent()
@@ -241,9 +249,11 @@ class RoutedLab(SiteLab):
         self.wait_for_route(self.routers[1], SERVICE, "10.1.1.11", "10.1.1.12")
         self.wait_for_route(self.routers[2], SERVICE, "10.2.1.11")
         self.wait_for_route(self.internet, SERVICE, "10.1.8.2")
+        owns = [next(word for word in item.options if word.startswith("10.255.")) for item in self.gateways]
+        routes = [f"{own.partition('/')[0]}/32" for own in owns]
         self.wait_for(
             "the gateways announce all return addresses",
-            lambda: all(self.list_announced(item).count("10.255.") == len(GATEWAYS) for item in self.gateways),
+            lambda: all(route in text for text in map(self.list_announced, self.gateways) for route in routes),
         )
 
     def list_announced(self, gateway: Gateway) -> str:

@@ -39,3 +39,22 @@ def test_limited_number_of_addresses_is_recorded_and_renewed_hourly(monkeypatch)
     node.report(1, {A: UP}, check_timeout_ms=0, return_addresses=(*ADDRESSES, "10.255.0.2"))
     for node.now_s, expected in ((0, [b"10.255.0.1"]), (3000, []), (4000, [b"10.255.0.1"])):
         assert [record.application_data for record in node.publish().puts] == expected
+
+
+@pytest.mark.parametrize(("second", "shared"), [("10.255.0.32", ()), ("10.255.0.18", ("10.255.0.18",))])
+def test_address_within_the_prefix_of_another_gateway_is_shared(second, shared):
+    node = StatusNode()
+    for instance, addresses in enumerate([("10.255.0.16", "10.255.0.16/28"), (second, "10.0.0.0/8", "x/y")], 1):
+        node.report(instance, {A: UP}, service="web", host=f"gateway{instance}", return_addresses=addresses)
+    with node.directory.feed.open_index() as index:
+        assert list_shared_return_addresses(index.services["web"]) == shared
+
+
+def test_prefixes_are_allowed_only_if_every_routed_gateway_knows_them():
+    node = StatusNode()
+    node.list_backend(A)
+    node.report(1, {A: UP})
+    node.report(2, {A: UP}, return_addresses=ADDRESSES, knows_return_prefixes=True)
+    for is_known in (False, True):
+        node.report(3, {A: UP}, return_addresses=("10.255.0.2",), knows_return_prefixes=is_known)
+        assert node.directory.list_services("web")[0].allows_return_prefixes == is_known

@@ -34,7 +34,9 @@ argument_specs:
         type: list
         elements: str
         default: []
-        description: The source addresses of the flows that this gateway balances, at most one for IPv4 and one for IPv6.
+        description: >-
+          The source addresses of the flows that this gateway balances: at most one address or prefix for IPv4, and one for IPv6.
+          A prefix has up to 16 addresses.
       gateway_bgp:
         type: dict
         default: {}

@@ -276,7 +276,7 @@ class RoutedGateway(GatewayHost):
             return CheckResult(CheckOutcome.UNREACHABLE, "no response")
         return PASSED if server.is_listening else CheckResult(CheckOutcome.REFUSED, "connection refused")
 
-    def contact_backends(self, requests: Mapping[Backend, bytes]) -> dict[Backend, bool]:
+    def contact_backends(self, requests: Mapping[Backend, bytes], _priority: int) -> dict[Backend, bool]:
         network = self.world.network
         results = {
             backend: network.route_response(server, self.return_address, self.scheduler.random.getrandbits(16)) is self

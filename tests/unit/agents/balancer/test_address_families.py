@@ -33,7 +33,7 @@ class DualStackGateway(RoutedGateway):
         self.plan = {"db": SERVICE}
         self.reported = ADDRESSES[4][1:] + ADDRESSES[6][1:]
         self.host._is_forwarding_enabled = lambda version: self.broken != ("forwarding", version)
-        self.return_check._contact = lambda requests: {
+        self.return_check._contact = lambda requests, _: {
             item: self.broken != ("return path", get_ip_version(item.address)) for item in requests
         }
         self.backend_path = Finding.combine(

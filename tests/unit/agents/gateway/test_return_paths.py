@@ -41,7 +41,7 @@ def test_route_is_broken_only_if_a_live_backend_fails_and_none_passes(results, i
         for backend, result in zip(reversed(service.targets), results, strict=False)
         if result is not None
     }
-    check = ReturnPathCheck([OWN], lambda _: responses)
+    check = ReturnPathCheck([OWN], lambda *_: responses)
     assert check.problem
     check.run_round({"db": service})
     assert check.finding.outcome is not Outcome.FAILED
@@ -88,7 +88,11 @@ def test_forged_packet_from_a_return_address_is_dropped_after_the_transit_rules(
     [
         ("10.255.0.1", "requires --services"),
         ("10.255.0.1 --services=file --install=on-takeover", "--install on-takeover"),
-        ("10.255.0.0/24 --services=file", "--return-address"),
+        ("10.255.0.0/27 --services=file", "needs a length from 28 to 32"),
+        ("2001:db8::/64 --services=file", "needs a length from 124 to 128"),
+        ("10.255.0.0/ --services=file", "needs a length"),
+        ("10.255.0.17/28 --services=file", "use 10.255.0.16/28"),
+        ("10.255.0.16/28 --return-address=10.255.0.16 --services=file", "one IPv4 and one IPv6"),
         ("0.0.0.0 --services=file", "cannot be routed"),
         ("10.255.0.1 --return-address=10.255.0.2 --services=file", "one IPv4 and one IPv6"),
     ],
