@@ -314,6 +314,7 @@ bench-gateway: setup-dev ## Compare a balancing gateway with conntrackd, and mea
 ifeq ($(ARGS),)
 	$(PY) -m tests.benchmarks.gateway_scans
 	$(PY) -m tests.benchmarks.gateway_overload
+	$(PY) -m tests.benchmarks.gateway_backlog
 	$(PY) -m tests.benchmarks.gateway_outages
 endif
 

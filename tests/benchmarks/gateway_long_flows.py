@@ -99,6 +99,10 @@ class LongFlows(ExitStack):
             time.sleep(max(_POLL_S_MIN, _POLL_SHARE * age_s))
         return time.monotonic() - started_s
 
+    def count_missing_copies(self) -> int:
+        """Returns the number of TCP connections that are not established in the other kernel."""
+        return sum(sock.type == TCP and not is_established(self._netlink, sock) for sock in self._backends)
+
     def send_keepalives(self) -> None:
         """Keeps the entries of the UDP flows from expiring."""
         for sock in [sock for sock in self._backends if sock.type == UDP]:

@@ -77,7 +77,16 @@ def test_flow_without_a_copy_does_not_count_as_a_survivor():
         deployment.processes["active"].kill()
         flows.open(TCP)
         deployment.fail_over()
+        assert flows.count_missing_copies() == 1
         assert flows.count_survivors() == copied
+
+
+def test_starved_agent_catches_up_and_its_connections_survive():
+    options = ("--load=starved", "--ending=catch-up", "--rate=200", "--seconds=2", "--time-wait=1", "--json=-")
+    (result,) = read_results("gateway_backlog", *options).values()
+    assert result["active_agent_cores"] < 0.5
+    assert result["catch_up_s"] is not None
+    assert result["survivors"] == result["connections"] > 0
 
 
 def test_disable_is_measured_for_both_systems():
