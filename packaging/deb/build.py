@@ -130,6 +130,7 @@ class PackageBuilder:
         self._add_file(f"lib/systemd/system-generators/{generator.name}", generator, mode=0o755)
         self._add_file("lib/systemd/system/nginx.service.d/rocinante.conf", systemd / "nginx-sockets.conf")
         self._add_file("usr/lib/rocinante/conntrack-sysctl.conf", systemd / "conntrack-sysctl.conf")
+        self._add_file("usr/lib/rocinante/size-conntrack-table", systemd / "size-conntrack-table", mode=0o755)
         self._add_file("usr/lib/sysusers.d/rocinante.conf", systemd / "rocinante.sysusers")
         self._add_file("usr/lib/tmpfiles.d/rocinante.conf", systemd / "rocinante.tmpfiles")
         for defaults in systemd.glob("*.default"):

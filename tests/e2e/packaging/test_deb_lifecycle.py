@@ -42,6 +42,7 @@ def test_package_contains_expected_files(names: list[str]) -> None:
         "/lib/systemd/system/rocinante@.service",
         "/lib/systemd/system-generators/rocinante-keepalived-generator",
         "/usr/lib/rocinante/conntrack-sysctl.conf",
+        "/usr/lib/rocinante/size-conntrack-table",
         "/etc/needrestart/conf.d/rocinante.conf",
         "/usr/share/man/man1/rocinante-node.1.gz",
         "/usr/share/doc/rocinante/CHANGELOG.md.gz",
