@@ -221,6 +221,14 @@ groups:
         annotations:
           summary: 'A failover of {{ $labels.service }} may not succeed, as seen from {{ $labels.cluster }}/{{ $labels.datacenter }}'
           runbook_url: docs/alerts.md#rocinantefailoveratrisk
+      - alert: RocinanteGatewayNearLimit
+        expr: >-
+          max by (cluster, datacenter, service) (rocinante_gateways_near_limit * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: 'A gateway of {{ $labels.service }} is short of conntrack entries or ports, as seen from {{ $labels.cluster }}/{{ $labels.datacenter }}'
+          runbook_url: docs/alerts.md#rocinantegatewaynearlimit
       - alert: RocinanteLastBackendDeadline
         expr: >-
           max by (cluster, datacenter, service) (rocinante_backend_last_has_deadline * on (job, instance) group_left (cluster, datacenter) rocinante_node_info) > 0

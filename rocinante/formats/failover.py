@@ -71,7 +71,7 @@ class BalancerStatus:
     datacenter: str
     kind: Annotated[str, "gateway, director, proxy, HAProxy or Python balancer"]
     state: BalancerState
-    reason: Annotated[str, "Why it is neither active nor standby"] = ""
+    reason: Annotated[str, "Why it is neither active nor standby, or else the limit that it is about to reach"] = ""
     connections: Annotated[int | None, "The connections that a gateway or director carries; null if unknown"] = None
     sessions: Annotated[int | None, "The sessions that any other balancer serves; null if unknown"] = None
 

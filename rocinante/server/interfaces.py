@@ -415,6 +415,10 @@ class BackendDirectoryInterface(Protocol):
     def failovers_at_risk(self) -> Mapping[str, bool]:
         """Whether the last periodic check has found a failover of each service unsafe or unknown."""
 
+    @property
+    def gateways_near_limit(self) -> Mapping[str, int]:
+        """The number of each service's gateways that worked in that check, but reported a warning."""
+
     def get_recent_failover(self, services: Container[str] | None) -> FailoverStatus:
         """Returns a recent result of `check_failover`, which is older the more balancers there are."""
 

@@ -60,6 +60,8 @@ class TakeoverFacts(NamedTuple):
     has_stale_probes: bool = False
     passage: Finding = UNKNOWN
     """The result of its forward probe."""
+    warning: str = ""
+    """The limit that it is about to reach. It could still take over."""
 
 
 def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConfig, rules_problem: str) -> Readiness:
@@ -104,7 +106,7 @@ def _select_state(serving: Serving, facts: TakeoverFacts, rules_problem: str) ->
         return BalancerState.DEGRADED, problem
     if problem := serving.family_fault or rules_problem or facts.path_problem:
         return BalancerState.DEGRADED, problem
-    return BalancerState.STANDBY if facts.is_standby else BalancerState.ACTIVE, ""
+    return BalancerState.STANDBY if facts.is_standby else BalancerState.ACTIVE, facts.warning
 
 
 def _hash_takeover_group(config: ServiceConfig, facts: TakeoverFacts) -> int:

@@ -23,7 +23,7 @@
 | ctnetlink, netlink, request_encoder, entry | access to the conntrack table, and its netlink messages |
 | dump_decoder, event_filter, obsolete_events | skipping closed entries, needless events, and replaced ones |
 | event_pacing, poll_set | reading events in batches; waiting for input |
-| addresses, sysctl | the host's IP addresses; kernel settings |
+| addresses, sysctl, table_usage | the host's IP addresses; kernel settings; the warning before the table is full |
 """
 
 __all__: list[str] = []

@@ -7,7 +7,7 @@ loop never blocks on the cluster, and traffic never blocks on the agent. Writes 
 
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path
 
@@ -21,7 +21,13 @@ from rocinante.agents.conntrack.poll_set import PollSet
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.saved_state import SavedStateStore, get_table_id
-from rocinante.agents.conntrack.sysctl import enable_accounting, read_default_timeouts, read_free_entry_count
+from rocinante.agents.conntrack.sysctl import (
+    enable_accounting,
+    read_default_timeouts,
+    read_free_entry_count,
+    read_table_usage,
+)
+from rocinante.agents.conntrack.table_usage import TableUsageMonitor
 from rocinante.agents.control_server import ControlResponse, build_replicated_response
 from rocinante.agents.flow_watcher import ClusterFlowWatcher
 from rocinante.agents.runner import Agent
@@ -60,6 +66,7 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
         self._writer = ClusterWriter[LocalFlow](cluster, outage_note="traffic is not affected")
         self._watcher = ClusterFlowWatcher(cluster.watch)
         self._sources: PollSet | None = None
+        self._table_usage = TableUsageMonitor(read_table_usage, log_line)
         self.gateway = Gateway(
             options.scope,
             options.install,
@@ -86,7 +93,8 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
         }
 
     def collect_metrics(self) -> ConntrackMetrics:
-        return self.gateway.collect_metrics()
+        usage = self._table_usage
+        return replace(self.gateway.collect_metrics(), table_usage=usage.share, warning=usage.warning)
 
     async def start(self) -> None:
         self._sources = PollSet(self.gateway.get_poll_sources())
@@ -99,6 +107,7 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
         self._sources.set_muted(self.gateway.event_source, is_muted=pause_s > 0)
         await self._sources.read(min(self.gateway.get_poll_timeout_s(), pause_s or inf))
         self.gateway.run_due_work()
+        self._table_usage.check(time.monotonic())
         return True
 
     def replace_cluster(self, cluster: ClientFlowCluster) -> None:

@@ -55,6 +55,12 @@ class ConntrackMetrics(AgentMetrics):
         False
     )
     delayed: Annotated[int, Gauge("Local flows that are not shared because they have not outlived --sync-delay")] = 0
+    table_usage: Annotated[float, Gauge("Fraction of nf_conntrack_max that is in use")] = 0.0
+    return_port_usage: Annotated[
+        float, Gauge("Fraction of the usable ports that the fullest return address has in use for one backend")
+    ] = 0.0
+    warning: str = ""
+    """The limit that the gateway is about to reach, or "". It stays healthy meanwhile."""
 
     @property
     def rate_counters(self) -> tuple[int, ...]:
@@ -76,7 +82,10 @@ class ConntrackMetrics(AgentMetrics):
         return AgentHealth(self.ready, self.why, summary, self.waiting, self.lag_s, self.coverage)
 
     def reported_health(self) -> AgentHealth:
-        return self.health()._replace(ready=self.healthy, problem=self.problem)
+        return self.health()._replace(ready=self.healthy, problem=self.problem or self.warning)
+
+    def format_status(self) -> str:
+        return "; ".join(filter(None, (super().format_status(), self.warning)))
 
     def with_fault(self, fault: str, /) -> ConntrackMetrics:
         return replace(self, ready=False, why=fault, healthy=False, problem=fault)

@@ -16,6 +16,7 @@ from typing import Final
 import psutil
 
 from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackStatus, default_timeout_index
+from rocinante.agents.conntrack.table_usage import TableUsage
 
 _SYSCTL_DIR: Final = Path("/proc/sys/net/netfilter")
 _TIMEOUT_SYSCTLS: Final = (
@@ -112,10 +113,14 @@ def read_default_timeouts() -> list[int]:
     return defaults_s
 
 
+def read_table_usage() -> TableUsage:
+    return TableUsage(int(_read_sysctl("nf_conntrack_count") or 0), int(_read_sysctl("nf_conntrack_max") or 0))
+
+
 def read_free_entry_count() -> float:
     """Returns the number of free entries in the conntrack table, or infinity if its size is unknown."""
-    size = int(_read_sysctl("nf_conntrack_max") or 0)
-    return size - int(_read_sysctl("nf_conntrack_count") or 0) if size else inf
+    entries, entries_max = read_table_usage()
+    return entries_max - entries if entries_max else inf
 
 
 _SYSCTL_WARNINGS: Final = {

@@ -8,6 +8,7 @@
 | buckets, ruleset | which client gets which backend; the rules for that |
 | nftables, nftables_socket | their table in the kernel; its netlink messages |
 | return_rules, return_addresses, return_check | the rules for return addresses; the others'; the test of its own |
+| return_ports | how many ports of its own are in use |
 | upkeep, upkeep_thread, system_queries | maintaining those; its thread; its access to the cluster and the kernel |
 | lost_connections, client_hash | recreating the entries that a takeover has lost; the kernel's hash for that |
 | stalls, unanswered_flows | when a TCP connection is reset without a command; when a UDP flow leaves a dead backend |

@@ -17,7 +17,12 @@ from rocinante.agents.gateway.entry_filter import FilteredTable
 from rocinante.agents.gateway.host import GatewayHost
 from rocinante.agents.gateway.nftables import NftablesTable
 from rocinante.agents.gateway.packet_injector import PacketInjector
-from rocinante.agents.gateway.prerequisites import NO_ANNOUNCER, list_missing_prerequisites, list_return_problems
+from rocinante.agents.gateway.prerequisites import (
+    NO_ANNOUNCER,
+    explain_unused_aliases,
+    list_missing_prerequisites,
+    list_return_problems,
+)
 from rocinante.agents.gateway.return_addresses import KnownReturnAddresses, describe_own_addresses
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.gateway.system_queries import SystemQueries
@@ -119,7 +124,9 @@ class BalancingGatewayAgent(ConntrackAgent):
         super().replace_cluster(cluster)
 
     def collect_metrics(self) -> ConntrackMetrics:
-        metrics = super().collect_metrics()
+        metrics = replace(
+            super().collect_metrics(), return_port_usage=self._plane.return_ports.share, warning=self._host.warning
+        )
         return replace(metrics, healthy=False, problem=metrics.problem or self._problem) if self._problem else metrics
 
     async def stop(self, should_abort: Callable[[], bool]) -> None:
@@ -136,7 +143,8 @@ class BalancingGatewayAgent(ConntrackAgent):
         missing = list_missing_prerequisites(listen, self._scope, lacks_resets=self._plane.lacks_resets)
         problems = [self._upkeep.problem, STALE_ROUTES if self._host.has_stale_routes else ""]
         if self._scope.return_addresses:
-            problems += list_return_problems(self._scope, list_strict_rp_filters(), self._plane.exhausted_backends)
+            problems += list_return_problems(self._scope, list_strict_rp_filters())
+            problems.append(self._plane.return_ports.problem)
             # With a fault, the test has either found it, or fails because the return address is withdrawn.
             if not any(family.state.is_fault for family in self._host.serving.families.values()):
                 problems.append(self._return_check.problem)
@@ -146,7 +154,9 @@ class BalancingGatewayAgent(ConntrackAgent):
         # Such a fault is not this host's, so it stays healthy.
         reasons = sorted({fault.reason for fault in self._host.path_faults.values()})
         blocked = (f"another gateway could not continue this one's connections: {reason}" for reason in reasons)
-        messages = [*missing, *filter(None, problems), *blocked]
+        warnings = [self._plane.return_ports.warning, explain_unused_aliases(self._plane.return_paths)]
+        self._host.warning = next(filter(None, (self._table_usage.warning, *warnings)), "")
+        messages = [*missing, *filter(None, problems + warnings), *blocked]
         for message in messages:
             if message not in self._messages:
                 self._log_line(message)

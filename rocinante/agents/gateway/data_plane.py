@@ -21,11 +21,14 @@ from rocinante.agents.conntrack.layout import SEEN_REPLY, TCP
 from rocinante.agents.conntrack.local_balancer import LocalBalancer, Route, ScanObserver, get_route
 from rocinante.agents.conntrack.omissions import Omission
 from rocinante.agents.conntrack.record_conversion import HALF_OPEN_STATES
-from rocinante.agents.gateway.constants import CARRIED_SAMPLE_SIZE, RETURN_PORTS_USED_MAX
+from rocinante.agents.conntrack.sysctl import read_table_usage
+from rocinante.agents.gateway.constants import CARRIED_SAMPLE_SIZE
 from rocinante.agents.gateway.entry_filter import EntryFilter, FilteredTable, make_filter
-from rocinante.agents.gateway.entry_tally import EntryTally, PortUse
+from rocinante.agents.gateway.entry_tally import EntryTally
 from rocinante.agents.gateway.idle_tracker import IdleTracker
 from rocinante.agents.gateway.nftables import NftablesTable
+from rocinante.agents.gateway.return_addresses import split_prefixes
+from rocinante.agents.gateway.return_ports import ReturnPortUsage
 from rocinante.agents.gateway.return_rules import NO_RETURN_PATHS, ReturnPaths
 from rocinante.agents.gateway.ruleset import build_ruleset
 from rocinante.agents.gateway.tcp_reset import ResetSender
@@ -85,8 +88,7 @@ class NftablesDataPlane(LocalBalancer):
         self.return_paths = NO_RETURN_PATHS
         self.used_return_addresses: frozenset[bytes] | None = None
         """The translated sources that flows had in the last count, or None if that is unknown."""
-        self.exhausted_backends: tuple[Backend, ...] = ()
-        """The backends for which this gateway's return address has hardly any free port."""
+        self.return_ports = ReturnPortUsage()
         self.carried_counts: ConnectionCounts = {}
         """The connections in the last count whose packets pass through this gateway."""
         self.idle_times: Mapping[str, Mapping[Backend, float]] = {}
@@ -197,7 +199,17 @@ class NftablesDataPlane(LocalBalancer):
 
     def _create_tally(self, plan: Plan, served: _Served) -> EntryTally:
         kept_hosts = {backend.address for service in plan.values() for backend in service.kept}
-        return EntryTally(served, kept_hosts, self._gateway.measure_idle_time, counts_ports=bool(self.return_paths.own))
+        is_routed = bool(self.return_paths.own)
+        counts_closed = is_routed and self._needs_port_count(plan)
+        return EntryTally(
+            served, kept_hosts, self._gateway.measure_idle_time, counts_ports=is_routed, counts_closed=counts_closed
+        )
+
+    def _needs_port_count(self, plan: Plan) -> bool:
+        """With extra ports, one client's flows all have the same address."""
+        is_random = not any(service.config.extra_ports for service in plan.values())
+        spread = min(map(len, split_prefixes(self.return_paths.sources))) if is_random else 1
+        return self.return_ports.needs_count(read_table_usage().entries, spread, time.monotonic())
 
     def _list_served(self, plan: Plan) -> _Served:
         """A standby counts nothing, because its entries are copies that outlast their connections."""
@@ -207,8 +219,8 @@ class NftablesDataPlane(LocalBalancer):
         if plan == self.plan:
             self._count_carried(tally, plan, served)
             self._record_idle_times(tally, plan, served)
-            if tally.closed is not None:
-                self._record_return_ports(tally.count_ports(), is_complete=bool(served))
+            if self.return_paths.own:
+                self._record_return_ports(tally, is_complete=bool(served))
         return _group_by_backend(tally.totals, plan, served)
 
     def _record_idle_times(self, tally: EntryTally, plan: Plan, served: _Served) -> None:
@@ -238,14 +250,11 @@ class NftablesDataPlane(LocalBalancer):
             }
         )
 
-    def _record_return_ports(self, ports: Counter[PortUse], *, is_complete: bool) -> None:
-        paths = self.return_paths
+    def _record_return_ports(self, tally: EntryTally, *, is_complete: bool) -> None:
+        ports = tally.count_ports()
         self.used_return_addresses = frozenset(key[0] for key in ports) if is_complete else None
-        self.exhausted_backends = tuple(
-            Backend(host, port)
-            for (address, _, host, port), count in sorted(ports.items())
-            if address in paths.own and count >= RETURN_PORTS_USED_MAX
-        )
+        if tally.closed is not None:
+            self.return_ports.record(ports, self.return_paths.own, read_table_usage().entries, time.monotonic())
 
     def cut(self, plan: Plan) -> int:
         dead = set(list_filters(plan, are_dead=True))

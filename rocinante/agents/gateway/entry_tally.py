@@ -32,6 +32,7 @@ class EntryTally:
         measure_idle_time: Callable[[ConntrackEntry], IdleTime | None],
         *,
         counts_ports: bool,
+        counts_closed: bool = True,
     ) -> None:
         self._frontends = {frontend[:3] for frontend in frontends}
         self._kept_hosts = kept_hosts
@@ -46,7 +47,8 @@ class EntryTally:
         """The open connections."""
         self.sample: list[ConntrackEntry] = []
         """Evenly spaced open connections: all of a small table, and a bounded number of a large one."""
-        self.closed = ClosedEntries() if counts_ports else None
+        self.closed = ClosedEntries() if counts_ports and counts_closed else None
+        self._counts_ports = counts_ports
         self._ports = Counter[PortUse]()
         self._spacing = 1
         self._open_count = 0
@@ -54,7 +56,7 @@ class EntryTally:
     def add(self, entries: Iterable[ConntrackEntry]) -> None:
         frontends = self._frontends
         served = [entry for entry in entries if _get_frontend(entry) in frontends and entry.zone != PROBE_ZONE]
-        if self.closed is not None:
+        if self._counts_ports:
             self._ports.update(_get_port_use(entry) for entry in served if entry.reply_destination != entry.source)
         opened = [entry for entry in served if entry.tcp_state not in CLOSED_STATES]
         self.totals.update(map(get_route, opened))

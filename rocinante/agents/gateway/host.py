@@ -63,6 +63,7 @@ class GatewayHost:
         """The rounds of probes since the current move began."""
         self.path_problem = ""
         """Why some responses may not reach this gateway."""
+        self.warning = ""
         self.has_stale_routes = self.has_vrrp_daemon = False
         self.lagging_links: tuple[str, ...] = ()
         self._facts = HostFacts(False, UNKNOWN, UNKNOWN, is_vrrp_member=self.is_vrrp_member)
@@ -152,6 +153,7 @@ class GatewayHost:
             self.path_faults,
             has_stale_probes=bool(self._rules.return_paths.others) and self.probe_rounds < MOVE_PROBE_ROUNDS,
             passage=self.passage,
+            warning=self.warning,
         )
 
     def select_carried(self, _counts: ConnectionCounts) -> ConnectionCounts:

@@ -4,7 +4,8 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
-from rocinante.flows import Backend, format_address
+from rocinante.agents.gateway.return_rules import ReturnPaths
+from rocinante.flows import format_address
 
 NO_ANNOUNCER: Final = "rocinante-announce is not running, so its routes would stay after a fault: start it"
 
@@ -26,9 +27,16 @@ def list_missing_prerequisites(
         )
 
 
-def list_return_problems(
-    scope: ReplicationScope, strict_interfaces: Sequence[str], exhausted_backends: Sequence[Backend]
-) -> Iterator[str]:
+def explain_unused_aliases(paths: ReturnPaths) -> str:
+    if paths.sources == paths.own or not paths.others:  # at the first start, the cluster has not responded yet
+        return ""
+    return (
+        "new flows get only the first address of the return prefix, until the cluster confirms that all gateways "
+        "know the others: upgrade any node or gateway of 0.11"
+    )
+
+
+def list_return_problems(scope: ReplicationScope, strict_interfaces: Sequence[str]) -> Iterator[str]:
     """Yields what makes some flows of a gateway with a return address fail."""
     for address in sorted(scope.return_addresses & scope.local_addresses - scope.virtual):
         yield f"the return address {format_address(address)} is on an interface: remove it, and route it here"
@@ -37,5 +45,3 @@ def list_return_problems(
             f"rp_filter is strict on {', '.join(strict_interfaces)}, which drops packets on asymmetric paths: "
             "set net.ipv4.conf.all.rp_filter=2"
         )
-    for backend in exhausted_backends:
-        yield f"the ports of the return address are exhausted for the backend {backend}: add backends or gateways"

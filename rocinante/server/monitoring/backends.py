@@ -85,6 +85,7 @@ class BackendDirectory:
         self.state_changes = StateChangeTracker()
         self.latest: Sequence[ServiceStatus] = ()
         self.failovers_at_risk: Mapping[str, bool] = {}
+        self.gateways_near_limit: Mapping[str, int] = {}
         self.evacuated_hosts: Collection[tuple[str, str]] = ()
         """Each with its datacenter, as of the last periodic check."""
         self.alerts: list[Alert] = []
@@ -157,6 +158,10 @@ class BackendDirectory:
         self.alerts = [alert for service in services for alert in _list_alerts(service)]
         failover = self.get_recent_failover(None)
         self.failovers_at_risk = {service.name: service.outcome.is_at_risk for service in failover.services}
+        self.gateways_near_limit = {
+            service.name: sum(item.state.is_ready and bool(item.reason) for item in service.balancers)
+            for service in failover.services
+        }
         balancers = (item for service in failover.services for item in service.balancers)
         self.evacuated_hosts = {
             (item.host, item.datacenter) for item in balancers if item.state is BalancerState.EVACUATED

@@ -1,5 +1,6 @@
 """Operates the routed datacenters with the manual's return prefixes."""
 
+import socket
 from ipaddress import ip_address, ip_network
 
 import pytest
@@ -8,6 +9,7 @@ from tests.compatibility.released import PREVIOUS_RELEASE, extract_release
 from tests.e2e.layer4.echo import PORT, TCP, UDP, assert_all_work, describe_services, open_flows
 from tests.e2e.layer4.routed_lab import SOURCES, RoutedLab, start_echo_servers, to_ipv6
 from tests.e2e.layer4.sites import SERVICE, SERVICE_V6
+from tests.support.namespaces import enter_namespace
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900), requires("ip", "nft", "bird", "curl", "conntrack")]
@@ -86,3 +88,27 @@ def test_prefix_is_used_only_once_no_gateway_of_the_previous_release_remains(tmp
         lab.wait_for_replication()
         lab.power_off(lab.gateways[0])
         assert_all_work(flows)
+
+
+@pytest.mark.extended
+def test_gateway_with_one_address_warns_of_its_ports_and_stays_active(tmp_path_factory):
+    def read_reasons():
+        (service,) = lab.nodes[1].get("failover/status?service=datagram")["services"]
+        return [item["reason"] for item in service["balancers"] if item["state"] == "active"]
+
+    with RoutedLab(tmp_path_factory.mktemp("lab")) as lab:
+        start_echo_servers(lab)
+        lab.start_gateways(lambda site: describe_services([f"10.{site}.0.21"]), timeouts_s=600)
+        (flow,) = open_flows(lab, lab.clients, SOURCES[:1], [UDP])
+        gateway = lab.gateways[int(flow.seen_as[-1]) - 1]
+        with enter_namespace(lab.clients):
+            for port in set(range(10_000, 52_000)) - {flow.port}:
+                with socket.socket(type=UDP) as sock:
+                    sock.bind((SOURCES[0], port))
+                    sock.sendto(b".", (SERVICE, PORT))
+        warning = f"nearly exhausted for the backend 10.1.0.21:{PORT}"
+        lab.wait_for("the status warns", lambda: any(warning in reason for reason in read_reasons()))
+        assert warning in gateway.status["warning"]
+        assert 0.8 < gateway.status["return_port_usage"] < 0.9
+        assert warning in (gateway.directory / "agent.log").read_text()
+        lab.wait_for("the table's usage is known", lambda: gateway.status["table_usage"] > 0)

@@ -193,6 +193,7 @@ ALERT_CASES: Final[dict[str, tuple[list[tuple[str, str]], list[tuple[str, str]]]
         for method in ("etcdserverpb.KV/Put", "etcdserverpb.Watch/Watch")
     ),  # type: ignore[dict-item]
     "RocinanteFailoverAtRisk": alert_case("rocinante_failover_at_risk", "1x90", "0x90", service="web"),
+    "RocinanteGatewayNearLimit": alert_case("rocinante_gateways_near_limit", "1x90", "0x90", service="web"),
     "RocinanteDrainsBlocked": alert_case("rocinante_backend_drains_blocked", "1x90", "0x90", service="web"),
     "RocinanteLastBackendDeadline": alert_case("rocinante_backend_last_has_deadline", "1x90", "0x90", service="web"),
     "RocinanteBackendDown": alert_case(

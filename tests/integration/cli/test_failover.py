@@ -133,6 +133,15 @@ def test_mistake_never_allows_a_stop(gateways, arguments, status):
     assert gateways.run(*arguments).status == status
 
 
+def test_gateway_near_a_limit_is_named_and_can_still_take_over(cluster, gateways):
+    gateways.second = READY._replace(reason="the conntrack table is nearly full")
+    gateways.report()
+    assert "the conntrack table is nearly full" in gateways.run().text
+    assert gateways.run("--without", "gateway1").status == 0
+    sample = f'rocinante_gateways_near_limit{{service="{gateways.name}"}} 1'
+    wait_until(lambda: sample in httpx.get(f"{cluster.url(1)}/metrics").text, poll_s=0.2)
+
+
 def test_all_interfaces_have_the_same_result(cluster, gateways, cli):
     gateways.second = FAILED
     gateways.report()

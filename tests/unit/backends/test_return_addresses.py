@@ -58,3 +58,12 @@ def test_prefixes_are_allowed_only_if_every_routed_gateway_knows_them():
     for is_known in (False, True):
         node.report(3, {A: UP}, return_addresses=("10.255.0.2",), knows_return_prefixes=is_known)
         assert node.directory.list_services("web")[0].allows_return_prefixes == is_known
+
+
+def test_absent_gateway_does_not_prevent_prefixes():
+    node = StatusNode()
+    node.list_backend(A)
+    node.report(1, {A: UP}, return_addresses=("10.255.0.2",))
+    node.now_s += 3600
+    node.report(2, {A: UP}, return_addresses=ADDRESSES, knows_return_prefixes=True)
+    assert node.directory.list_services("web")[0].allows_return_prefixes

@@ -274,6 +274,7 @@ NODE_METRICS: Final[dict[str, tuple[MetricSpec, ...]]] = {
             "backend_last_has_deadline", "1 if a deadline will disable a service's last working backend.", "service"
         ),
         _gauge("failover_at_risk", "1 if the loss of a host or datacenter is unsafe or unknown.", "service"),
+        _gauge("gateways_near_limit", "Gateways that warn of their conntrack table or their return ports.", "service"),
         _gauge("backend_failing_observers", "Agents whose last check of a backend failed.", "backend", "service"),
         _gauge("backend_sessions", "Sessions of a backend, counted once a minute.", "backend", "service"),
         _gauge(

@@ -115,6 +115,10 @@ class NodeCollector(Collector):
                 _make_sample("failover_at_risk", is_at_risk, service=service)
                 for service, is_at_risk in islice(node.monitor.backends.failovers_at_risk.items(), _BACKENDS_MAX)
             ),
+            *(
+                _make_sample("gateways_near_limit", count, service=service)
+                for service, count in islice(node.monitor.backends.gateways_near_limit.items(), _BACKENDS_MAX)
+            ),
             growth,
             queue_depth,
         ]

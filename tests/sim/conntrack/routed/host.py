@@ -17,6 +17,7 @@ from rocinante.agents.conntrack.agent import ConntrackAgent, ConntrackOptions
 from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.saved_state import SavedStateStore
+from rocinante.agents.conntrack.table_usage import TableUsage, TableUsageMonitor
 from rocinante.agents.gateway.agent import BalancingGatewayAgent
 from rocinante.agents.gateway.announcer import announce_routes
 from rocinante.agents.gateway.constants import ANNOUNCED_ROUTES_TABLE, UPKEEP_TIMEOUT_S
@@ -56,6 +57,7 @@ class _ExternallyDrivenAgent(ConntrackAgent):
 
     def __init__(self, *_: object) -> None:
         self.gateway = current_host().gateway
+        self._table_usage = TableUsageMonitor(lambda: TableUsage(0, 0), print)
 
     async def start(self, *_: object) -> None:
         """Does nothing."""

@@ -23,6 +23,7 @@ import rocinante.agents.gateway.agent
 import rocinante.agents.gateway.announcer  # noqa: F401  # the modules must be loaded before they are patched
 from rocinante.agents.balancer.synchronizer import DataPlaneSynchronizer
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
+from rocinante.agents.conntrack.table_usage import TableUsage
 from rocinante.agents.gateway.return_check import ReturnPathCheck
 from rocinante.agents.instance import derive_identity
 from rocinante.agents.services.saved_state import StateDatabase
@@ -205,6 +206,7 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
         ),
         "AddressMonitor": _HostAddresses,
         "register_announcer": nullcontext,
+        "read_table_usage": lambda: TableUsage(0, 0),
         "has_announcer": lambda: True,
         "has_vrrp_daemon": lambda: True,
         "find_down_interface": lambda _addresses: "",

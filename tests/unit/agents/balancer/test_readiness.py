@@ -34,6 +34,7 @@ def decide(state=ServingState.PREFERRED, config=CONFIG, rules_problem="", **fact
     ("arguments", "state", "reason"),
     [
         ({}, "active", ""),
+        ({"warning": "nearly full"}, "active", "nearly full"),
         ({"bgp": BgpState.STOPPED}, "active", ""),
         ({"state": ServingState.STANDBY, "is_standby": True}, "standby", ""),
         ({"bgp": BgpState.STOPPED, "had_bgp_session": True}, "withdrawn", "BGP is stopped or disabled"),

@@ -16,7 +16,7 @@ from rocinante.agents.gateway.buckets import BUCKETS, assign_buckets
 from rocinante.agents.gateway.constants import RETURN_PORTS_USED_MAX
 from rocinante.agents.gateway.data_plane import list_filters
 from rocinante.agents.gateway.entry_filter import EntryFilter, merge_filters
-from rocinante.agents.gateway.prerequisites import list_missing_prerequisites, list_return_problems
+from rocinante.agents.gateway.prerequisites import list_missing_prerequisites
 from rocinante.agents.gateway.return_rules import ReturnPaths
 from rocinante.agents.gateway.ruleset import build_ruleset, render_changes
 from rocinante.flows import TcpState
@@ -151,7 +151,7 @@ def test_prerequisites_name_their_remedy() -> None:
     assert "net.ipv6.conf.all.forwarding=1" in check_forwarding([ipv4, ipv6], (4).__eq__).reason
 
 
-def test_exhausted_ports_are_named_and_closed_connections_count() -> None:
+def test_exhausted_ports_are_named_and_closed_connections_count(monkeypatch: pytest.MonkeyPatch) -> None:
     own, other = bytes((10, 255, 0, 1)), bytes((10, 255, 0, 2))
     entries = [flow(SECOND, reply_destination=own, tcp_state=TcpState.TIME_WAIT), flow(THIRD, reply_destination=other)]
     kernel = FakeKernel(*entries * RETURN_PORTS_USED_MAX)
@@ -159,11 +159,11 @@ def test_exhausted_ports_are_named_and_closed_connections_count() -> None:
     kernel.plane.apply(PLAN)
     kernel.plane.count_connections(PLAN)
     assert kernel.plane.used_return_addresses == {own, other}
-    (problem,) = list_return_problems(ReplicationScope(), [], kernel.plane.exhausted_backends)
-    assert f"exhausted for the backend {SECOND}" in problem
+    assert f"exhausted for the backend {SECOND}" in kernel.plane.return_ports.problem
+    monkeypatch.setattr(kernel.plane.return_ports, "needs_count", lambda *_: True)
     kernel.entries = entries
     kernel.plane.count_connections(PLAN)
-    assert not kernel.plane.exhausted_backends
+    assert not kernel.plane.return_ports.problem
 
 
 @pytest.mark.parametrize(("address", "cause"), [(FIRST.address, "is also the"), (bytes(16), "of its address family")])
