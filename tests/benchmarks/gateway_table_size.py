@@ -12,6 +12,8 @@ _RATE_MAX: Final = 60_000
 _LINGER_S: Final = 90
 """The time for which an entry can outlast TIME_WAIT: its connection's lifetime, and the kernel's late collection."""
 _ENTRIES_PER_BUCKET: Final = 4
+_BUCKETS_MAX: Final = 1 << 20
+"""Both as in systemd/size-conntrack-table."""
 
 
 @contextmanager
@@ -19,7 +21,7 @@ def enlarge_table(rate: float, time_wait_s: float) -> Iterator[None]:
     """Makes room for `rate` new flows per second, and restores the host's settings afterwards."""
     entries = math.ceil(min(rate, _RATE_MAX) * (time_wait_s + _LINGER_S))
     with ExitStack() as stack:
-        for name, value in (("buckets", entries // _ENTRIES_PER_BUCKET), ("max", entries)):
+        for name, value in (("buckets", min(entries // _ENTRIES_PER_BUCKET, _BUCKETS_MAX)), ("max", entries)):
             path = _SYSCTLS / f"nf_conntrack_{name}"
             if value > int(previous := path.read_text()):
                 path.write_text(str(value))
