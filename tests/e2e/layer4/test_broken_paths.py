@@ -7,7 +7,7 @@ from rocinante.agents.conntrack.entry import PROBE_ZONE
 from rocinante.formats.failover import FAULT_DETECTION_MS
 from tests.e2e.layer4 import pair_lab, routed_lab
 from tests.e2e.layer4.echo import describe_services
-from tests.e2e.layer4.moves import BusyClients, run_move, wait_for_states
+from tests.e2e.layer4.moves import BusyClients, run_move, wait_for_states, wait_until_tested
 from tests.e2e.layer4.own_packets import list_disturbed, record_own_packets
 from tests.e2e.layer4.pair_lab import PairLab
 from tests.e2e.layer4.planted_faults import REFUSED, add_chain, drop_forwarded, masquerade_wan
@@ -68,6 +68,7 @@ def test_standby_that_does_not_forward_is_unsafe(tmp_path_factory):
                 assert_refused(lab.node, "drill", "gateway1", cause)
                 assert first.holds_address
             wait_for_risks(lab.node, "gateway1")
+        wait_until_tested(lab.node)
         clients.assert_all_work()
         assert not list_disturbed(lab.gateways, clients.idle + clients.busy)
         assert lab.node.get(f"flows/count?zone={PROBE_ZONE}").get("flows", 0) == 0
@@ -98,6 +99,7 @@ class TestRoutedDatacenters:
     def clients(self, lab):
         with BusyClients(lab.clients, SOURCES) as clients:
             wait_for_risks(lab.nodes[1], "dc1")
+            wait_until_tested(lab.nodes[1])
             yield clients
             wait_for_risks(lab.nodes[1], "dc1")
             clients.assert_all_work()
