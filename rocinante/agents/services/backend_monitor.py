@@ -63,6 +63,7 @@ class BackendMonitor:
         self._is_director = rules is not None and rules.kind == IPVS_AGENT
         self._config = config
         self._store = store
+        self._pacer = pacer
         self._state = state
         self._saved = state.load_backends()
         self.has_saved_state = self._saved is not None
@@ -171,7 +172,7 @@ class BackendMonitor:
             activities.append((self._update_counts, constants.COUNT_INTERVAL_S))
         for activity, interval_s in activities:
             await activity()
-            self._tasks.append(asyncio.create_task(_repeat(activity, interval_s)))
+            self._tasks.append(asyncio.create_task(_repeat(activity, interval_s, self._pacer)))
 
     def raise_if_failed(self) -> None:
         """Raises the exception that has ended a background task, so that the agent never serves from a frozen pool."""
@@ -305,9 +306,10 @@ def _format_source(address: str, item: BackendConfig) -> str:
     return str(item.address) if isinstance(item.address, BackendName) else address
 
 
-async def _repeat(activity: Callable[[], Awaitable[None]], interval_s: float) -> None:
+async def _repeat(activity: Callable[[], Awaitable[None]], interval_s: float, pacer: CheckPacer) -> None:
     started_s = time.monotonic()
     while True:
-        await asyncio.sleep(started_s + interval_s - time.monotonic())
-        started_s = time.monotonic()
+        due_s = pacer.schedule_round(started_s, interval_s)
+        await asyncio.sleep(due_s - time.monotonic())
+        started_s = max(due_s, time.monotonic())
         await activity()

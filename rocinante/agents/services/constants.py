@@ -34,6 +34,8 @@ CA_FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 CHECK_BATCH: Final = 16
 CHECK_PAUSE_S: Final = 0.01
 """The agent pauses for this long after each `CHECK_BATCH` regular checks, so that they cannot delay its requests."""
+ROUND_ADVANCE_SHARE: Final = 0.1
+"""Share of its interval by which a periodic activity may begin early, to coincide with the others."""
 MOVE_AFTER_S_MAX: Final = 3600.0
 RESOLVE_WAIT_S: Final = 2.0
 """Time after which a round of DNS lookups continues without the missing results."""

@@ -30,6 +30,7 @@ _STATUS_LINE: Final = re.compile(rb"HTTP/1\.\d (\d{3})\s")
 _HEAD_BYTES_MAX: Final = 64 * KIB
 _BODY_BYTES_MAX: Final = 256 * KIB
 _BODY_WAIT_S: Final = 0.1
+_ROUNDING_S: Final = 1e-6
 
 
 class CheckPacer:
@@ -38,6 +39,13 @@ class CheckPacer:
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
         self._started = 0
+        self._epoch_s = time.monotonic()
+
+    def schedule_round(self, started_s: float, interval_s: float) -> float:
+        """Returns the time of the round after one that began at `started_s`. It is a little early until the rounds of
+        all services with this interval coincide, because each wakeup of a process costs more than a check."""
+        lateness_s = (started_s - self._epoch_s + _ROUNDING_S) % interval_s - _ROUNDING_S
+        return started_s + interval_s - min(lateness_s, constants.ROUND_ADVANCE_SHARE * interval_s)
 
     async def wait_for_turn(self) -> None:
         async with self._lock:

@@ -1,6 +1,7 @@
 """Tests that the result of a slow check never overrides what is known to be newer."""
 
 import asyncio
+import time
 from collections import deque
 
 import pytest
@@ -165,3 +166,12 @@ async def test_connection_attempt_is_not_repeated_for_a_pass_from_before_it(chec
     await checks.complete(A, "t")
     assert not checks.pending[A]
     assert not await attempt
+
+
+def test_rounds_of_all_services_come_to_coincide_and_are_never_late():
+    pacer = CheckPacer()
+    starts_s = [time.monotonic() + offset_s for offset_s in (0.02, 0.31, 0.6)]
+    for _ in range(10):
+        previous_s, starts_s = starts_s, [pacer.schedule_round(start_s, 1.0) for start_s in starts_s]
+        assert all(0.899 < new_s - old_s < 1.001 for old_s, new_s in zip(previous_s, starts_s, strict=True))
+    assert max(starts_s) - min(starts_s) < 1e-5
