@@ -396,7 +396,9 @@ class BalancerRunner:
             readiness = self._evacuation.complete(name, readiness)
             counts = rules.flow_counts if flow_counts is None else flow_counts.get(name, {})
             if (rules.used_return_addresses, rules.readiness, rules.flow_counts) != (addresses, readiness, counts):
-                rules.used_return_addresses, rules.readiness, rules.flow_counts = addresses, readiness, counts
+                rules.used_return_addresses = addresses
+                rules.readiness = readiness
+                rules.flow_counts = counts
                 self._services[name].monitor.status.publish()
 
     def _collect_flow_counts(self) -> dict[str, dict[Backend, tuple[int, int]]]:
