@@ -139,7 +139,9 @@ def _build_prefix_chains(prefix: Prefix) -> dict[str, tuple[str, ...]]:
     leave all clients behind one NAT the ports of one address."""
     if len(prefix) == 1:
         return {}
-    size, version, header = len(prefix), get_ip_version(prefix[0]), _HEADERS[len(prefix[0])]
+    size = len(prefix)
+    version = get_ip_version(prefix[0])
+    header = _HEADERS[len(prefix[0])]
     *translations, last = (f"meta l4proto {{ tcp, udp }} {_translate(address)}" for address in prefix)
     by_chance = (f"numgen random mod {size - index} == 0 {rule}" for index, rule in enumerate(translations))
     client_hash = f"jhash {header} saddr mod {size} seed {_CLIENT_SEED:#x}"
