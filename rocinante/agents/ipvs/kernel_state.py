@@ -1,11 +1,13 @@
 """Reads the state of IPVS from /proc: its services, connections, sync sockets and settings."""
 
+import os
 import socket
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import takewhile
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -20,6 +22,8 @@ from rocinante.flows.key import PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP
 
 LOOPBACK_ADDRESS: Final = "127.0.0.1"
 SYSCTL_DIRECTORY: Final = "sys/net/ipv4/vs"
+_READ_BYTES: Final = 4_096
+"""The kernel normally returns one page of a file in /proc at a time."""
 _PROTOCOLS: Final = {"TCP": PROTOCOL_TCP, "UDP": PROTOCOL_UDP, "SCTP": PROTOCOL_SCTP, "IP": PROTOCOL_FWMARK}
 _TEMPLATE_STATES: Final = {"NONE": 0, "ASSURED": 1}
 _REQUIRED_SYSCTLS: Final = {
@@ -73,10 +77,15 @@ class IpvsKernel:
         return (self.proc / "net/ip_vs").exists()
 
     def _read_text(self, name: str) -> str:
+        """Reads a file without a file object, which costs several times as much. Even an idle agent reads many."""
         try:
-            return (self.proc / name).read_text()
+            descriptor = os.open(f"{self.proc}/{name}", os.O_RDONLY)
         except FileNotFoundError:  # the module was unloaded
             return ""
+        try:
+            return b"".join(iter(partial(os.read, descriptor, _READ_BYTES), b"")).decode()
+        finally:
+            os.close(descriptor)
 
     def count_packets(self) -> tuple[int, int]:
         """Returns the incoming and outgoing packets of all services. The kernel's own totals can be 2 s old."""

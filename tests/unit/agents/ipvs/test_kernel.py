@@ -63,6 +63,12 @@ def test_scan_joins_lines_across_pages(kernel: IpvsKernel) -> None:
     assert sum(len(local) for local, _ in kernel.scan_connections(kernel.read_services())) == 500
 
 
+def test_services_are_read_across_pages(kernel: IpvsKernel) -> None:
+    servers = "".join(f"  -> 0A02{number:04X}:0000      Route   1      1          0\n" for number in range(500))
+    (kernel.proc / "net/ip_vs").write_text(SERVICES + servers)
+    assert kernel.read_services().connection_count == 501
+
+
 def test_services_have_addresses_timeouts_and_connection_count(kernel: IpvsKernel) -> None:
     services = kernel.read_services()
     assert sorted(map(len, services.addresses)) == [4, 16]
