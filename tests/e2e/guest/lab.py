@@ -42,9 +42,15 @@ _PREFIXES: Final = (Path(sys.prefix), Path(sys.base_prefix))
 _PROGRAM_DIRECTORIES: Final = sorted({_ROOT, *_PREFIXES, *(prefix.resolve() for prefix in _PREFIXES)})
 """What the agent's user must be able to read. Any of them, or a symbolic link to it, can be in a home directory."""
 _COMMAND_TIMEOUT_S: Final = 300.0
-_REQUEST_INTERVAL_S: Final = 0.25
+_REQUEST_INTERVAL_S: Final = 0.5
+_RTO_MS_MIN: Final = 350
+"""Makes a client retransmit about 25 s after a failure, which a move waits for (`_RECOVERY_S` in evacuation/run.py).
+With the default and the guest's round trips, it can do so just before a slow undo ends, and next after nearly 40 s."""
 _PAUSE_S_MAX: Final = 60.0
 """Time for which a busy client waits for a response."""
+_GIL_SWITCH_INTERVAL_S: Final = 0.1
+"""A thread that waits for the GIL wakes up at this interval. A busy guest has dozens of them, and each wakeup is
+slow there, so Python's 5 ms are scaled to its speed."""
 _HOST_ADDRESS: Final = "10.0.2.100"
 _STATE: Final = Path("/run/lab")
 _START_MARK: Final = "--- keepalived starts\n"
@@ -175,6 +181,7 @@ def _run_cli(namespace: Path, arguments: list[str], log: Path, user: str) -> Non
     os.dup2(descriptor, 1)
     os.dup2(descriptor, 2)
     os.setuid(pwd.getpwnam(user).pw_uid)
+    sys.setswitchinterval(_GIL_SWITCH_INTERVAL_S)
     sys.argv[:] = ["rocinante", *arguments]
     importlib.import_module("rocinante.cli.main").main()
 
@@ -199,6 +206,7 @@ class Lab:
         # Responses of direct routing and tunnels bypass the directors.
         self._client.run_ip_batch("link add direct up type bridge", "address add 10.3.0.2/24 dev direct")
         self._client.run_ip_batch(*(f"address add {address}/24 dev eth0" for address in OTHER_CLIENTS))
+        self._client.run_ip_batch(f"route add {VIP} dev eth0 rto_min {_RTO_MS_MIN}ms")
         for number in (1, 2):
             self._add_server(number)
 
@@ -264,7 +272,8 @@ class Lab:
         for option in ("pid", "vrrp_pid", "checkers_pid"):
             (directory / option).unlink(missing_ok=True)
             pid_options.append(f"--{option}={directory / option}")
-        command = ["keepalived", "--dont-fork", "--log-console", "--use-file", str(config), *pid_options]
+        # Without a daemon, syslog writes to the slow serial console, and does so at keepalived's real-time priority.
+        command = ["keepalived", "--dont-fork", "--log-console", "--no-syslog", "--use-file", str(config), *pid_options]
         self._keepalived[name] = host.start(*command, log=directory / "keepalived.log")
 
     def reload_keepalived(self, name: str) -> None:
@@ -497,6 +506,7 @@ def main(port: int) -> None:
     for program_directory in _PROGRAM_DIRECTORIES:  # changes only the guest's overlay
         for directory in (program_directory, *program_directory.parents):
             directory.chmod(directory.stat().st_mode | 0o055)
+    sys.setswitchinterval(_GIL_SWITCH_INTERVAL_S)
     netns.COMMAND_TIMEOUT_S = _COMMAND_TIMEOUT_S
     subprocess.run(["sysctl", "-qw", "net.core.rmem_max=16777216"], check=True)
     with NamespaceNetwork() as network:

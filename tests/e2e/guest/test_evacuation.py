@@ -1,4 +1,6 @@
-"""Evacuates two directors that have the manual's configuration, with the real kernel, keepalived and busy clients."""
+"""Evacuates two directors that have the manual's configuration, with the real kernel, keepalived and busy clients.
+
+The guest needs a whole core. During a move its two directors keep it busy, and a move's lease runs in real time."""
 
 import re
 from collections.abc import Iterator
