@@ -10,7 +10,10 @@ from typing import Final
 COMPILED_MODULES: Final[tuple[str, ...]] = (
     "rocinante.agents.conntrack.message_decoder",
     "rocinante.agents.conntrack.record_codec",
+    "rocinante.agents.conntrack.remote_flows",
     "rocinante.agents.conntrack.request_encoder",
+    "rocinante.agents.conntrack.young_events",
+    "rocinante.agents.conntrack.young_flows",
     "rocinante.agents.haproxy.update_codec",
     "rocinante.flows.batch_bytes",
     "rocinante.formats.flow_objects",

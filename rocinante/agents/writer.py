@@ -1,6 +1,6 @@
 """Writes batches of flows to the cluster with bounded concurrency, and hands back the flows that could not be written.
 
-The agents share this module, each with its own flow class (`WritableFlow`).
+The agents share this module, each with its own flow class.
 
 An agent that knows all fields of a flow calls `write_encoded`. Other agents first merge the cluster's records:
 `start_lookup` looks up all flows of a batch, `completed_lookups` yields the batch with the results, and `write` sends
@@ -38,7 +38,7 @@ slightly before its timeout."""
 
 
 class WritableFlow(Protocol):
-    """The attributes of an agent's flow that `ClusterWriter` needs."""
+    """The attributes of an agent's flow that the lookups of `ClusterWriter` need."""
 
     @property
     def written_ms(self) -> int:
@@ -128,7 +128,7 @@ class ClientFlowCluster:
 
 
 @dataclass(slots=True, eq=False)
-class PendingFlowBatch[FlowT: WritableFlow]:
+class PendingFlowBatch[FlowT]:
     """A batch of flows that is being looked up or written."""
 
     flows: list[FlowT]
@@ -146,7 +146,7 @@ class PendingFlowBatch[FlowT: WritableFlow]:
         """Whether all lookups have completed, so that `read_lookups` can be called."""
         return bool(self.lookups) and all(future.done() for _, future in self.lookups)
 
-    def read_lookups(self) -> None:
+    def read_lookups[T: WritableFlow](self: PendingFlowBatch[T]) -> None:
         """Reads the results of the completed lookups into `remote_records`. Raises `RocinanteError`."""
         lookups, self.lookups = self.lookups, []
         for flows, future in lookups:
@@ -177,7 +177,7 @@ class WriteTotals:
     """Latency of the last successful write, in seconds."""
 
 
-class ClusterWriter[FlowT: WritableFlow]:
+class ClusterWriter[FlowT]:
     """Writes an agent's flows to the cluster without blocking.
 
     Only one thread may call it, but the client's responses arrive on other threads. `clock` returns monotonic
@@ -260,7 +260,7 @@ class ClusterWriter[FlowT: WritableFlow]:
         for _, future in batch.lookups:
             future.add_done_callback(self._on_lookup_done)
 
-    def completed_lookups(self) -> Iterator[PendingFlowBatch[FlowT]]:
+    def completed_lookups[T: WritableFlow](self: ClusterWriter[T]) -> Iterator[PendingFlowBatch[T]]:
         """Yields the batches whose lookups have completed. The caller must pass each of them to `write`."""
         with self._changed:
             batches = [batch for batch in self._in_flight if batch.are_lookups_done]

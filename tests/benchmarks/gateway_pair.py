@@ -47,6 +47,7 @@ class BalancingPair:
                 host.start_python(*script, "serve", address, log=lab.directory / "server.log")
         for gateway in system.start(direct=True):
             gateway.disable_source_nat()
+            gateway.host.run("sysctl", "-qw", "net.netfilter.nf_conntrack_tcp_be_liberal=1")  # as the package does
         lab.move_addresses(lab.gateways[0])
         self.deployment = Deployment(
             directory=lab.directory,

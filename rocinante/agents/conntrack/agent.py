@@ -13,7 +13,6 @@ from pathlib import Path
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.addresses import AddressMonitor
-from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.conntrack.metrics import ConntrackMetrics
 from rocinante.agents.conntrack.packet_hold import NetfilterQueue
@@ -22,12 +21,14 @@ from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.saved_state import SavedStateStore, get_table_id
 from rocinante.agents.conntrack.sysctl import (
+    are_window_checks_enabled,
     enable_accounting,
     read_default_timeouts,
     read_free_entry_count,
     read_table_usage,
 )
 from rocinante.agents.conntrack.table_usage import TableUsageMonitor
+from rocinante.agents.conntrack.write_queue import WrittenFlow
 from rocinante.agents.control_server import ControlResponse, build_replicated_response
 from rocinante.agents.flow_watcher import ClusterFlowWatcher
 from rocinante.agents.runner import Agent
@@ -63,7 +64,7 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
         self, cluster: ClientFlowCluster, options: ConntrackOptions, log_line: Callable[[str], None], clock: HostClock
     ) -> None:
         enable_accounting()
-        self._writer = ClusterWriter[LocalFlow](cluster, outage_note="traffic is not affected")
+        self._writer = ClusterWriter[WrittenFlow](cluster, outage_note="traffic is not affected")
         self._watcher = ClusterFlowWatcher(cluster.watch)
         self._sources: PollSet | None = None
         self._table_usage = TableUsageMonitor(read_table_usage, log_line)
@@ -80,6 +81,7 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
             queue=None if options.hold_queue is None else NetfilterQueue(options.hold_queue),
             state_store=SavedStateStore(JsonStateFile(options.control.with_suffix(".state")), get_table_id()),
             sync_delay_s=options.sync_delay_s,
+            checks_windows=are_window_checks_enabled,
         )
 
     @property

@@ -4,10 +4,10 @@ whether both work."""
 from collections.abc import Callable
 
 from rocinante.agents.conntrack import constants
-from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.installer import FlowInstaller
 from rocinante.agents.conntrack.local_flows import LocalFlows
 from rocinante.agents.conntrack.sync_delay import SyncDelay
+from rocinante.agents.conntrack.write_queue import WrittenFlow
 from rocinante.agents.constants import WATCH_QUEUE_MAX
 from rocinante.agents.flow_watcher import FlowChangeSource
 from rocinante.agents.probe import ClusterProbe
@@ -18,7 +18,7 @@ from rocinante.client import EventKind, FlowChange
 class ClusterSync:
     def __init__(
         self,
-        writer: ClusterWriter[LocalFlow],
+        writer: ClusterWriter[WrittenFlow],
         watcher: FlowChangeSource,
         probe: ClusterProbe,
         local_flows: LocalFlows,
@@ -104,15 +104,24 @@ class ClusterSync:
         self.flush_due_s = now_s + max(pause_s, pause_s_min)
 
     def read_changes(self, *, has_scanned: bool) -> None:
-        """Applies the changes that the watch has delivered."""
+        """Applies the changes that the watch has delivered.
+
+        New flows are installed last, so a gateway that is behind skips those that have already closed."""
+        table = self._local_flows.table
         create = self._local_flows.traffic.role.installs_flows and has_scanned
+        new_keys: dict[bytes, None] = {}
         for change in self.watcher.read_changes(WATCH_QUEUE_MAX):
             self.probe.watch_backlog.note_change(change, self._monotonic())
-            keys = self._apply_change(change, has_scanned=has_scanned)
-            if not has_scanned:  # the first scan compares the entries that it has not reached yet
-                keys = [key for key in keys if self._local_flows.get(key) is not None]
-            if keys:
-                self._installer.apply_remote_changes(keys, create=create)
+            known_keys = []
+            for key in self._apply_change(change, has_scanned=has_scanned):
+                if key in table:
+                    known_keys.append(key)
+                elif create:  # otherwise a takeover installs it, or the first scan compares its entry
+                    new_keys[key] = None
+            if known_keys:
+                self._installer.apply_remote_changes(known_keys, create=create)
+        if new_keys:
+            self._installer.apply_remote_changes(new_keys, create=True)
 
     def _apply_change(self, change: FlowChange, *, has_scanned: bool) -> list[bytes]:
         """Applies a watch event to the remote flows, and returns the keys of the flows that other gateways changed."""

@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from dataclasses import replace
 from typing import Final
 
-from rocinante.agents.conntrack.record_conversion import encode_records
+from rocinante.agents.conntrack.record_codec import encode_records
 from rocinante.agents.writer import ClientFlowCluster, FlowChangeStream
 from rocinante.client import Client, FlowChange, FlowLookupResult, FlowSelection, PutFlowsResult
 from rocinante.client.catch_up import wait_for_linked_flows

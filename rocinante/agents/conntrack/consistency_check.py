@@ -63,7 +63,8 @@ class FlowAuditor:
         if self._lookups:
             return
         settled_ms = self._local_flows.table.now_ms - int(1000 * AUDIT_SETTLED_S)
-        sample = random.sample(flows := self._local_flows.flows(), min(AUDIT_SAMPLE_SIZE, len(flows)))
+        flows = list(self._local_flows.table.flows.values())  # a young flow has only just been written, or has ended
+        sample = random.sample(flows, min(AUDIT_SAMPLE_SIZE, len(flows)))
         sample = [
             flow
             for flow in sample

@@ -11,6 +11,9 @@ EVENT_BUFFER_SHARE_BYTES: Final = 1_280
 """What one queued event takes of that buffer."""
 DATAGRAM_BYTES: Final = 64 * 1024
 """Read size for netlink sockets. The kernel sends a dump in datagrams of at most 32 KiB."""
+SMALL_DATAGRAM_BYTES: Final = 8 * 1024
+RECEIVED_DATAGRAMS_MAX: Final = 128
+"""The largest event or response to a lookup, and the number of them that one system call receives."""
 READ_EVENTS_MAX: Final = 1_000
 """Maximum number of conntrack events processed before the agent turns to other work."""
 EVENT_RATE_WINDOW_S: Final = 1.0
@@ -21,12 +24,16 @@ EVENT_PAUSE_S_MAX: Final = 0.05
 maximum."""
 EVENT_PAUSE_DELAY_SHARE: Final = 0.1
 """With `--sync-delay`, that maximum is at least this share of the delay."""
+CATCH_UP_S_MAX: Final = 0.5
+"""Time by which a backlog of events can postpone a write."""
 ASYMMETRIC_FLOW_MEMORY_MS: Final = 600_000
 """Time for which events do not wait after a flow whose responses may reach another gateway."""
 SYNC_DELAY_S_MAX: Final = 10.0
 """A longer delay would come close to the shortest timeout of a UDP entry."""
 SYNC_DELAY_SUSPENSION_S: Final = 600.0
 """Time after the `share` command in which new flows are not delayed."""
+HANDSHAKE_EVENTS: Final = 2
+"""The number of events that an untracked connection can cause before it is assured."""
 FLOOD_START_FLOWS_PER_S: Final = 2_000
 FLOOD_FLOWS_PER_S: Final = 5_000
 """The rates of flows that do not become assured, at which a flood begins and continues. The first is lower, because
@@ -60,8 +67,13 @@ CLUSTER_FULL_BACKOFF_S: Final = 10.0
 """How long the agent writes only updates to existing flows after the cluster rejects a batch because its flow table is
 full. It then retries new flows."""
 SCAN_INTERVAL_S: Final = 10.0
-"""Interval between full scans of the conntrack table. A scan finds missed changes and timeout updates, for which the
-kernel sends no events."""
+"""Interval between scans of the conntrack table. A scan finds missed changes and timeout updates, for which the kernel
+sends no events."""
+DUMPED_CLOSED_ENTRIES_PER_S: Final = 500
+DUMP_INTERVAL_S_MAX: Final = 300.0
+"""The average rate at which dumps may read closed entries, and the longest interval between two that results."""
+YOUNG_FLOW_MS: Final = 3_000
+"""Age at which a scan first looks up a flow. It exceeds the 2 s in which a UDP flow does not become assured."""
 DEFAULT_UDP_TIMEOUT_S: Final = 30
 """With `--install always`, a shorter UDP timeout shortens that interval in proportion. The other gateways' copies of an
 entry last for one timeout, and only a scan renews them."""

@@ -40,7 +40,13 @@ class Copies:
     def mark_installed(self, key: bytes, value: bytes, *, created: bool = True) -> None:
         """Records that a remote flow was installed in the kernel. `created` means that its entry is new."""
         table, queue = self._table, self._queue
-        flow = table.flows.get(key)
+        if not created and table.young.get_previous(key, value, is_copy=True) is not None:
+            table.young.update(key, value, 0)
+            return
+        flow = table.get(key)
+        if flow is None and created and len(value) <= WIDE_BYTES:
+            table.young.add_copy(key, value)
+            return
         if flow is None:
             flow = table.flows[key] = LocalFlow(key, value, table.scan_number, times_ms(value)[1], is_replica=True)
         # This gateway's in-flight write will overwrite the remote record.

@@ -9,11 +9,11 @@ import socket
 import struct
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import islice
 from typing import Final, Protocol
 
 from rocinante.agents.backlog import EventBacklog
 from rocinante.agents.conntrack import netlink, request_encoder
+from rocinante.agents.conntrack.batch_socket import BatchSocket
 from rocinante.agents.conntrack.constants import (
     DATAGRAM_BYTES,
     DUMP_DATAGRAMS_MAX,
@@ -69,6 +69,9 @@ class NetlinkSocket(Protocol):
         """Receives one datagram. Raises `BlockingIOError` if none is queued, and `OSError` with ENOBUFS if messages
         were lost."""
 
+    def receive_many(self, limit: int, /) -> list[bytes]:
+        """Receives up to `limit` small datagrams, or raises the errors of `recv`."""
+
     def getsockopt(self, level: int, option: int, /) -> int: ...
 
     def getsockname(self) -> tuple[int, int]:
@@ -88,10 +91,10 @@ class NetlinkSocketFactory(Protocol):
         default."""
 
 
-def open_netfilter_socket(groups: int = 0, *, bpf_filter: bytes = b"", buffer_bytes: int = 0) -> socket.socket:
+def open_netfilter_socket(groups: int = 0, *, bpf_filter: bytes = b"", buffer_bytes: int = 0) -> BatchSocket:
     """Opens a netfilter netlink socket to the running kernel. `NetlinkSocketFactory` describes the arguments."""
     try:
-        sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, _NETLINK_NETFILTER)
+        sock = BatchSocket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, _NETLINK_NETFILTER)
     except OSError as error:
         raise AgentError(
             f"cannot open a netfilter netlink socket (the kernel may lack nfnetlink): {error.strerror}"
@@ -119,7 +122,7 @@ def open_netfilter_socket(groups: int = 0, *, bpf_filter: bytes = b"", buffer_by
     return sock
 
 
-def read_queued(sock: NetlinkSocket) -> Iterator[bytes]:
+def read_queued(sock: NetlinkSocket | socket.socket) -> Iterator[bytes]:
     """Yields the queued datagrams, and an empty one in place of those that were lost. The kernel queues a response when
     the request is sent, and the next part of a dump when the previous one is read."""
     while True:
@@ -131,6 +134,21 @@ def read_queued(sock: NetlinkSocket) -> Iterator[bytes]:
             if error.errno != errno.ENOBUFS:
                 raise
             yield b""
+
+
+def _read_small_datagrams(sock: NetlinkSocket, limit: int) -> list[bytes]:
+    """Like `read_queued`, for up to `limit` events or responses to lookups."""
+    datagrams: list[bytes] = []
+    while len(datagrams) < limit:
+        try:
+            datagrams += sock.receive_many(limit - len(datagrams))
+        except BlockingIOError:
+            break
+        except OSError as error:
+            if error.errno != errno.ENOBUFS:
+                raise
+            datagrams.append(b"")
+    return datagrams
 
 
 class ConntrackEventReader:
@@ -168,7 +186,7 @@ class ConntrackEventReader:
 
         `on_destroy` also receives the port ID of the socket that deleted the entry, or 0 if the kernel removed it.
         `on_expectation` receives the original tuple of a connection whose helper has announced a related one."""
-        events = list(islice(read_queued(self._socket), READ_EVENTS_MAX))
+        events = _read_small_datagrams(self._socket, READ_EVENTS_MAX)
         for event in self._decoder.decode_events(events):
             if not isinstance(event, bytes):
                 on_update(event)
@@ -179,7 +197,7 @@ class ConntrackEventReader:
                     on_destroy(self._decoder.decode(event), netlink.peek_port_id(event))
                 elif kind == EXPECTATION_NEW:
                     on_expectation(self._decoder.decode_expectation_master(event))
-                elif kind == CT_NEW or not event:
+                elif kind in (CT_NEW, 0):  # malformed, truncated or lost
                     self.overrun = True
                     self.overruns += not event
             except MalformedMessage:  # treat the event as lost, which triggers a table scan
@@ -331,10 +349,9 @@ class CtnetlinkClient:
         """Sends lookup requests, and returns the entries that were found, by sequence number."""
         self._socket.send(b"".join(requests))
         return {
-            _SEQUENCE.unpack_from(header.data)[0]: self._decoder.decode(header.data)
-            for response in read_queued(self._socket)
-            for header in netlink.split_messages(response)
-            if header.kind == CT_NEW
+            _SEQUENCE.unpack_from(response)[0]: self._decoder.decode(response)
+            for response in _read_small_datagrams(self._socket, len(requests) + 1)
+            if netlink.peek_message_type(response) == CT_NEW
         }
 
     def set_timeouts(self, entries: Sequence[tuple[ConntrackEntry, int]]) -> None:

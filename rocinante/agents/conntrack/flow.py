@@ -94,13 +94,8 @@ class LocalFlow:
         return self.confirmed_ms != self.written_ms >= 0
 
     def prepare_write(self, now_ms: int, after_ms: int) -> None:
-        """Prepares the record for writing, and refreshes its update time if that is stale.
-
-        `after_ms` is the update time of the previous record from any gateway. Other gateways accept only a later
-        one."""
-        updated_ms = times_ms(self.value)[1]
-        if updated_ms <= after_ms or updated_ms < now_ms - _STALE_UPDATE_MS:
-            self.value = with_update_time(self.value, max(now_ms, after_ms + 1))
+        """Prepares the record for writing. `refresh_update_time` describes the arguments."""
+        self.value = refresh_update_time(self.value, now_ms, after_ms)
         if self.written_ms >= 0:
             self.earlier_writes_ms = (*self.earlier_writes_ms[1 - _EARLIER_WRITES_MAX :], self.written_ms)
         self.written_ms, self.last_written = times_ms(self.value)[1], self.value
@@ -126,6 +121,16 @@ class ConntrackCounters:
     """An estimate of the number of new flows that have not become assured."""
     cut: int = 0
     """Number of connections that this gateway deleted because a record in the cluster marked them as cut."""
+
+
+def refresh_update_time(value: bytes, now_ms: int, after_ms: int) -> bytes:
+    """Returns a record that is about to be written, with a new update time if its own is stale.
+
+    `after_ms` is the update time of the previous record from any gateway. Other gateways accept only a later one."""
+    updated_ms = times_ms(value)[1]
+    if updated_ms <= after_ms or updated_ms < now_ms - _STALE_UPDATE_MS:
+        return with_update_time(value, max(now_ms, after_ms + 1))
+    return value
 
 
 def shift_time(time_ms: int, delta_ms: int) -> int:

@@ -53,7 +53,9 @@ class FlowPoller:
             if now_s < self._due_s or local_flows.traffic.role.is_standby:
                 return
             self._due_s = now_s + self._interval_s
-            flows = [flow for flow in local_flows.flows() if flow.key[PROTOCOL_OFFSET] != TCP]
+            table = local_flows.table
+            table.promote(key for key in table.young.open if key[PROTOCOL_OFFSET] != TCP)
+            flows = [flow for flow in table.flows.values() if flow.key[PROTOCOL_OFFSET] != TCP]
             self._round = iter(sorted(flows, key=lambda flow: -(flow.value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS)))
         batch = list(islice(self._round, INSTALL_BATCH_SIZE))
         if len(batch) < INSTALL_BATCH_SIZE:

@@ -8,6 +8,7 @@ An entry can be removed while its connection is alive, so **a copy has no author
 | was deleted by a program | it is installed again, except in the case below |
 | vanished without an event | the same during a flush. Otherwise its close was missed, and the carrier ends the record |
 | was deleted by this gateway's balancer | a command or a reset cuts the flow everywhere. Otherwise the record ends |
+| was reset before any response | the kernel deletes it at once, and the record ends |
 | was evicted from a full table, or with its interface | the record stays |
 
 Without services, `conntrack -D` ends a connection as it would without an agent, if this gateway carries it. A gateway
@@ -86,7 +87,9 @@ class FlowRemovals:
             self.balancer.reset_connections([entry])
             return
         self.restoring.pop(key, None)
-        flow = self._table.flows.get(key)
+        if key in self._table.young.exchanges and not deleter_port and self._forget_exchange(key, entry):
+            return
+        flow = self._table.get(key)
         early = self._early_removals
         if early is not None and not self._table.remote_flows.is_synced and len(early) < ENDED_FLOWS_MAX:
             early[key] = entry, deleter_port
@@ -99,7 +102,7 @@ class FlowRemovals:
         value = inherit_omitted_fields(add_base_counters(value, flow.base_counters), flow.value)
         if deleter_port:
             self._handle_deleted_entry(flow, value, entry, deleter_port)
-        elif was_reset:
+        elif was_reset or (entry.tcp_state == CLOSE and flow.value[STATE_OFFSET] not in CLOSED_STATES):
             self._end_flow(flow, with_state(value, CLOSE))
         # Before Linux 5.11, destroy events have neither timeout nor state. Established connections rarely expire, so
         # assume an eviction.
@@ -109,6 +112,16 @@ class FlowRemovals:
             self._handle_expired_entry(flow, value)
             if key in self.missed_updates:
                 self.keys_to_restore.append(key)
+
+    def _forget_exchange(self, key: bytes, entry: ConntrackEntry) -> bool:
+        """Forgets a settled exchange if its entry has simply expired, and returns whether it has. It needs no final
+        record, because its copies do not outlast it (copies.py)."""
+        table = self._table
+        if entry.timeout_s or entry.status & ASSURED or key in self.missed_updates or key in table.young.unwritten:
+            return False
+        table.young.forget(key)
+        table.remote_flows.handle_local_expiry(key, table.now_ms + table.grace_ms)
+        return True
 
     def _has_expired_early(self, flow: LocalFlow, entry: ConntrackEntry) -> bool:
         """Returns whether an established entry has expired sooner after its last packet than any but a reset allows.
@@ -211,7 +224,7 @@ class FlowRemovals:
             self._queue.add_cut_record(flow, 0 if remote_value is None else times_ms(remote_value)[1])
 
     def end_flows(self, should_end: Callable[[ConntrackEntry], bool]) -> None:
-        for flow in list(self._table.flows.values()):
+        for flow in self._table.list_flows():
             if (entry := record_to_entry(flow.key, flow.value, 0)) is not None and should_end(entry):
                 self._end_flow(flow, flow.value)
 
@@ -260,7 +273,7 @@ class FlowRemovals:
             else:
                 lost_count += not self._end_if_carried(flow, flow.value)
         for key, (entry, deleter_port) in (self._early_removals or {}).items():
-            if key not in table.flows and key not in self.pending_deletes:
+            if key not in table and key not in self.pending_deletes:
                 self.on_destroy(entry, deleter_port)
         self._early_removals = self.had_cut_record = None
         self.missed_updates.clear()
@@ -273,7 +286,7 @@ class FlowRemovals:
     def apply_cut(self, key: bytes, value: bytes) -> None:
         """Queues the entry of a flow for deletion because another gateway or an operator has cut (terminated) it. A
         later connection with the same tuple is kept."""
-        cut_ms, flow = read_cut_time_ms(value), self._table.flows.get(key)
+        cut_ms, flow = read_cut_time_ms(value), self._table.get(key)
         if flow is None or cut_ms is None:
             return
         if flow.is_created_after(cut_ms):
@@ -294,5 +307,5 @@ class FlowRemovals:
     def outlives_cut(self, key: bytes, cut_record: bytes) -> bool:
         """Returns whether a scanned entry was created after a cut, which would have removed any older entry."""
         if self.had_cut_record is None:
-            return times_ms(cut_record)[1] <= self._table.last_full_scan_ms
+            return times_ms(cut_record)[1] <= self._table.last_dump_ms
         return self.had_cut_record(key, cut_record)

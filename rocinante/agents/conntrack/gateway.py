@@ -7,7 +7,6 @@ own."""
 import time
 from collections.abc import Callable, Sequence
 from math import inf
-from socket import IPPROTO_TCP
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack import constants
@@ -21,7 +20,6 @@ from rocinante.agents.conntrack.ctnetlink import (
     open_netfilter_socket,
 )
 from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackEntry
-from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.helper_monitor import HelperMonitor
 from rocinante.agents.conntrack.idle_time import IdleTime, measure_idle_time
 from rocinante.agents.conntrack.installer import FlowInstaller
@@ -31,21 +29,20 @@ from rocinante.agents.conntrack.metrics import ConntrackMetrics
 from rocinante.agents.conntrack.omissions import OmissionFinder
 from rocinante.agents.conntrack.packet_hold import NetfilterQueue, ReplyPacketHolder
 from rocinante.agents.conntrack.readiness import ReplicationFacts
-from rocinante.agents.conntrack.record_codec import entry_to_record, record_to_entry
+from rocinante.agents.conntrack.record_codec import entry_to_record
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import HostAddresses, ReplicationScope, VirtualAddressTracker
+from rocinante.agents.conntrack.restart_recovery import RestartRecovery
 from rocinante.agents.conntrack.role_switch import RoleSwitch
 from rocinante.agents.conntrack.roles import GatewayRole, InstallMode
 from rocinante.agents.conntrack.saved_state import (
-    ConntrackSavedState,
     SavedStateStore,
-    collect_cut_record_ids,
-    collect_recent_keys,
 )
 from rocinante.agents.conntrack.sharing_policy import SharingPolicy
 from rocinante.agents.conntrack.sysctl import ConntrackWarningReporter, KernelTimeouts
 from rocinante.agents.conntrack.table_scanner import TableScanner
 from rocinante.agents.conntrack.timeout_refresh import TimeoutRefresher
+from rocinante.agents.conntrack.write_queue import WrittenFlow
 from rocinante.agents.flow_watcher import FlowChangeSource, Pollable
 from rocinante.agents.probe import ClusterProbe
 from rocinante.agents.writer import ClusterWriter
@@ -61,7 +58,8 @@ class Gateway:
 
     - `log_line` receives messages for the operator.
     - `open_socket` connects to the kernel, `read_default_timeouts` reads its default timeouts (entry.py), and
-      `read_free_entries` returns the free capacity of its table.
+      `read_free_entries` returns the free capacity of its table. `checks_windows` returns whether it checks the TCP
+      windows of a new connection.
     - `clock` provides the cluster time. `monotonic` and `cpu_time` return the elapsed time and this thread's CPU time
       in seconds.
     - `state_store` holds the state saved by the previous agent on this host.
@@ -72,15 +70,13 @@ class Gateway:
     _was_active_at_start = False
     _free_entries = inf
     _save_at = 0.0
-    _synced_until_ms = 0
-    """Cluster time up to which all writes of other gateways have been received."""
 
     def __init__(
         self,
         scope: ReplicationScope,
         install_mode: InstallMode,
         *,
-        writer: ClusterWriter[LocalFlow],
+        writer: ClusterWriter[WrittenFlow],
         watcher: FlowChangeSource,
         addresses: HostAddresses,
         log_line: Callable[[str], None],
@@ -93,6 +89,7 @@ class Gateway:
         state_store: SavedStateStore | None = None,
         read_free_entries: Callable[[], float] = lambda: inf,
         sync_delay_s: float = 0.0,
+        checks_windows: Callable[[], bool] = lambda: True,
     ) -> None:
         self._scope, self._install_mode = scope, install_mode
         self._log_line, self._addresses = log_line, addresses
@@ -118,7 +115,7 @@ class Gateway:
             default_timeouts_s=default_timeouts_s,
         )
         self._table, self._traffic = local_flows.table, local_flows.traffic
-        self._queue = local_flows.queue
+        self._queue, self._checks_windows = local_flows.queue, checks_windows
         self.omissions = OmissionFinder(local_flows.table)
         self._reply_holder = ReplyPacketHolder(queue, self._ctnetlink, local_flows, monotonic) if queue else None
         self._flow_installer = FlowInstaller(local_flows, self._ctnetlink, self._deleter)
@@ -141,6 +138,7 @@ class Gateway:
             saved_state=saved_state,
             log_line=log_line,
         )
+        self._recovery = RestartRecovery(local_flows, self._flow_installer, self._cluster, self._roles, monotonic)
         self._warnings = ConntrackWarningReporter(log_line)
         self._last_iteration_at = monotonic()
 
@@ -163,7 +161,7 @@ class Gateway:
         sources: list[tuple[Pollable, Callable[[], None]]] = [
             (self._events, self._read_conntrack_events),
             (self._addresses, self._update_addresses),
-            (self._scanner.dump, self._read_table_dump),
+            (self._scanner.dump, self._continue_scan),
             (self._cluster.watcher, self._read_remote_changes),
         ]
         if self._reply_holder is not None:
@@ -173,11 +171,7 @@ class Gateway:
     def start(self) -> None:
         """Determines the gateway's initial role from the host's addresses and the saved state. Call it once, before the
         first loop iteration."""
-        if (saved_state := self._roles.saved_state) is not None:
-            written_ms = saved_state.alive_ms if saved_state.has_all else saved_state.known_ms
-            self._local_flows.new_flows.last_written_ms = written_ms
-            self._local_flows.removals.had_cut_record = saved_state.had_cut_record
-            self._remote_flows.local_datacenter = saved_state.home
+        self._recovery.restore()
         self._roles.start(self._update_clock())
         self._was_active_at_start = self._roles.is_active
         self._sharing.update_delay(self._monotonic())
@@ -225,15 +219,14 @@ class Gateway:
         """Performs the work that is due: role changes, writes to the cluster, table scans and flow installation."""
         now = self._update_clock()
         if now - self._last_iteration_at > constants.PAUSE_THRESHOLD_S:  # receive the remote changes before scanning
-            self._scanner.due_s = max(self._scanner.due_s, now + constants.SCAN_DELAY_AFTER_PAUSE_S)
+            self._scanner.postpone(now + constants.SCAN_DELAY_AFTER_PAUSE_S)
             self._helper_monitor.postpone(now + constants.SCAN_DELAY_AFTER_PAUSE_S)
-            self._scanner.poller.postpone(now + constants.SCAN_DELAY_AFTER_PAUSE_S)
         self._last_iteration_at = now
         self._roles.take_over_if_due()
         self._helper_monitor.check_due_entries(now)
         self._traffic.follow_routes()
         self._sharing.update_delay(now)
-        if now >= self._cluster.flush_due_s:  # flush first, because other gateways depend on it
+        if self._sharing.is_write_due(now, is_behind=self._roles.has_event_backlog):  # other gateways wait for it
             self._cluster.flush(now, self.event_pause_s)
         self._scanner.poller.run_step(now)
         self._flow_installer.run_step()
@@ -245,7 +238,9 @@ class Gateway:
                 self._log_line(
                     "--hold: no reply packet has been queued yet: check that the firewall has a rule for this queue"
                 )
-        if self._is_scan_due(now):
+        if self._scanner.is_looking_up:
+            self._continue_scan()
+        elif self._is_scan_due(now):
             self._start_scan()
         if self._cluster.watcher.is_live:  # without a live watch, the committed records may still arrive
             # A gateway that now carries all traffic writes the uncommitted flows immediately, because their original
@@ -268,7 +263,7 @@ class Gateway:
 
     def get_poll_timeout_s(self) -> float:
         """Returns the number of seconds that the loop may wait for input before it must call `run_due_work`."""
-        if self._flow_installer.is_busy or self._scanner.poller.is_busy:
+        if self._flow_installer.is_busy or self._scanner.poller.is_busy or self._scanner.is_looking_up:
             return 0.0
         if not self._cluster.probe.has_responded or self._queue.pending_count:
             return self._cluster.get_flush_wait_s()
@@ -293,35 +288,8 @@ class Gateway:
 
     def _save_state(self, *, is_final: bool = False) -> None:
         """Saves the state for the next agent process on this host."""
-        if self._state_store is None or not self._scanner.has_scanned:
-            return
-        address_age_s = self._roles.addresses.get_virtual_address_age_s() if self._scope.held_virtual else inf
-        is_new_holder = address_age_s <= constants.WATCH_LAG_S_MAX
-        if self._cluster.is_receiving:
-            lag_s = constants.WATCH_LAG_S_MAX
-            if self._scope.holds_all_virtual_addresses and not is_new_holder:
-                lag_s = 0.0  # no other gateway writes these flows
-            self._synced_until_ms = self._table.now_ms - int(1000 * lag_s)
-        has_all = self._traffic.role.installs_flows and not self._traffic.role.is_standby
-        has_all = has_all and not (self._flow_installer.is_installing or self._flow_installer.has_failed_installs)
-        recent: frozenset[bytes] = frozenset()
-        # A recent record's time does not show whether it had arrived. The list takes a pass over all flows.
-        if has_all and self._roles.is_active and (is_final or is_new_holder):
-            recent = collect_recent_keys(self._table.flows.values(), self._synced_until_ms)
-        self._state_store.save(
-            ConntrackSavedState(
-                alive_ms=self._table.now_ms,
-                alive_s=self._monotonic(),
-                known_ms=self._synced_until_ms,
-                has_all=has_all,
-                told_active=self._traffic.role is GatewayRole.FORCED_ACTIVE,
-                staying=self._scope.static_addresses,
-                cuts=collect_cut_record_ids(self._remote_flows) if is_final else None,
-                home=self._remote_flows.local_datacenter,
-                held_since_s=max(self._monotonic() - address_age_s, 0.0),
-                recent=recent,
-            )
-        )
+        if self._state_store is not None and self._scanner.has_scanned:
+            self._state_store.save(self._recovery.capture_state(is_final=is_final))
 
     @property
     def is_taking_over(self) -> bool:
@@ -345,12 +313,12 @@ class Gateway:
 
     def carries_entry(self, entry: ConntrackEntry) -> bool:
         """Returns whether this gateway carries an entry's flow, as of the last scan."""
-        flow = self._local_flows.get(entry_to_record(entry, 0, 0)[0])
+        flow = self._table.peek(entry_to_record(entry, 0, 0)[0])
         return flow is not None and self._traffic.find_carrier(flow).is_this_gateway
 
     def measure_idle_time(self, entry: ConntrackEntry) -> IdleTime | None:
         """Returns the idle time of an entry that has just been read, or None if its flow is not replicated."""
-        flow = self._local_flows.get(entry_to_record(entry, 0, 0)[0])
+        flow = self._table.peek(entry_to_record(entry, 0, 0)[0])
         return None if flow is None else measure_idle_time(flow, entry, self._table.now_ms)
 
     def was_cut(self, entry: ConntrackEntry) -> bool:
@@ -359,7 +327,7 @@ class Gateway:
 
     def count_remote_responses(self, entry: ConntrackEntry) -> int:
         """Returns a number that grows with the responses that the other gateways' records show."""
-        flow = self._local_flows.get(entry_to_record(entry, 0, 0)[0])
+        flow = self._table.peek(entry_to_record(entry, 0, 0)[0])
         return 0 if flow is None else flow.base_counters[2]
 
     def report_responses(self, entry: ConntrackEntry) -> None:
@@ -489,7 +457,7 @@ class Gateway:
         self._update_addresses()  # event handling depends on the gateway's role
         if self._was_paused:  # other gateways may have newer records
             self._queue.has_stale_events = True
-        on_update = self._local_flows.on_stale_event if self._queue.has_stale_events else self._local_flows.on_entry
+        on_update = self._local_flows.choose_event_handler()
         self._traffic.is_input_delayed = had_backlog or self._queue.has_stale_events
         started_s = self._monotonic()
         event_count = self._events.read(on_update, self._local_flows.on_destroy, self._helper_monitor.on_expectation)
@@ -502,7 +470,7 @@ class Gateway:
             self._traffic.has_events_from_before_release = False
         self._queue.has_stale_events = self._queue.has_stale_events and self._roles.has_event_backlog
         if self._events.overrun:
-            self._events.overrun = False
+            self._events.overrun, self._table.needs_dump = False, True
             self._scanner.request_scan(constants.RESCAN_DELAY_S)
 
     def _is_scan_due(self, now: float) -> bool:
@@ -510,32 +478,33 @@ class Gateway:
 
         The first scan waits for the remote flows, because entries that match them need not be written. No scan starts
         while flows are being installed."""
-        is_busy = self._scanner.dump.running or self._flow_installer.is_installing
+        is_busy = self._scanner.is_running or self._flow_installer.is_installing
         is_informed = self._remote_flows.is_synced and self._cluster.probe.has_responded
         return is_informed and not is_busy and now >= self._scanner.due_s
 
     def _start_scan(self) -> None:
         self._timeouts.reload()
+        self._local_flows.follow_window_checks(are_enabled=self._checks_windows())
         if self._roles.addresses.detect_static_addresses(self._monotonic()):
             self._local_flows.removals.end_flows(lambda entry: not self._scope.is_replicated(entry))
-        self._events.backlog.note_scan_start()
         self._scanner.start()
+        if self._scanner.dump.running:
+            self._events.backlog.note_scan_start()
 
     def _scan_synchronously(self) -> None:
         if not self._scanner.dump.running:
             self._start_scan()
         while self._scanner.dump.running:
-            self._read_table_dump()
+            self._continue_scan()
 
-    def _read_table_dump(self) -> None:
+    def _continue_scan(self) -> None:
         self._update_clock()
         if not self._scanner.read(is_delayed=self._was_paused):
             return
         if self._scanner.dump.is_complete:
             self._events.backlog.note_complete_scan()
         if not self._scanner.has_scanned:
-            self._handle_unattended_closes()
-            self._handle_missing_flows()
+            self._recovery.finish_first_scan(is_complete=self._scanner.dump.is_complete)
             self._flow_installer.apply_remote_changes(self._remote_flows.get_cut_keys(), create=False)
             if self._roles.is_active:
                 self._roles.install_missing_flows()
@@ -546,26 +515,3 @@ class Gateway:
             self._flow_installer.start_bulk_install()
         self._flow_installer.apply_remote_changes(self._local_flows.orphans.take_ended(), create=False)
         self._auditor.start(self._cluster.writer.look_up)
-
-    def _handle_unattended_closes(self) -> None:
-        """Ends the flows that have closed here while no agent was running, and whose entries have expired since."""
-        removals = self._local_flows.removals
-        if not (closes := removals.balancer.take_unattended_closes()):
-            return
-        for key, value in list(self._flow_installer.iter_missing_flows()):
-            entry = record_to_entry(key, value, 0)
-            if entry is not None and entry.protocol == IPPROTO_TCP:
-                age_s = self._monotonic() - max(closes.get(entry[:4], -inf), closes.get(entry[4:8], -inf))
-                removals.handle_unattended_close(key, value, age_s)
-
-    def _handle_missing_flows(self) -> None:
-        """Handles the flows that the kernel had when the previous agent exited, and no longer has."""
-        saved_state, self._roles.saved_state = self._roles.saved_state, None
-        role = self._traffic.role
-        if saved_state is None or not (
-            saved_state.has_all and role.installs_flows and not role.is_standby and self._scanner.dump.is_complete
-        ):
-            return
-        for key, value in list(self._flow_installer.iter_missing_flows()):
-            if saved_state.had_entry(key, value) and not self._remote_flows.is_from_other_datacenter(key):
-                self._local_flows.removals.handle_missing_flow(key, value)

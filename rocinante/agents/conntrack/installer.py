@@ -111,12 +111,16 @@ class FlowInstaller:
 
     def run_step(self) -> None:
         """Performs one batch of pending kernel updates, such as disabling TCP window checks or installing flows."""
+        young = self._table.young
         self._delete_terminated_entries()
         if self._removals.keys_to_restore:
             self._restore_copies()
         if self._local_flows.flows_to_set_liberal:
             flows, self._local_flows.flows_to_set_liberal = self._local_flows.flows_to_set_liberal, []
             self._disable_window_checks(flows)
+        if young.entries_to_set_liberal:
+            self._ctnetlink.set_liberal(young.entries_to_set_liberal)
+            young.entries_to_set_liberal = []
         if self._copies.timeouts_to_extend:
             extensions, self._copies.timeouts_to_extend = self._copies.timeouts_to_extend, []
             self._ctnetlink.set_timeouts(extensions)
@@ -146,7 +150,7 @@ class FlowInstaller:
         keys = self._removals.keys_to_restore[-INSTALL_BATCH_SIZE:]
         del self._removals.keys_to_restore[-INSTALL_BATCH_SIZE:]
         if self._traffic.role.installs_flows:
-            self.apply_remote_changes([key for key in keys if self._local_flows.get(key) is None], create=True)
+            self.apply_remote_changes([key for key in keys if key not in self._table], create=True)
 
     def apply_remote_changes(self, keys: Iterable[bytes], *, create: bool) -> None:
         """Applies remote changes to the flows in `keys` by updating or ending their local entries. With `create`, also
@@ -154,6 +158,8 @@ class FlowInstaller:
         changes: list[EntryChange] = []
         for key in keys:
             value = self._remote_flows.get(key)
+            if key in self._table.young.records and value is not None and self._follow_young_copy(key, value, changes):
+                continue
             if (local_flow := self._local_flows.get(key)) and local_flow.value == value and local_flow.written_ms == -1:
                 continue  # it was installed before its commit
             local_flow = self._get_current_flow(key, value)
@@ -173,6 +179,16 @@ class FlowInstaller:
                 changes.append(change)
         self._apply_changes(changes)
         self._delete_terminated_entries()
+
+    def _follow_young_copy(self, key: bytes, value: bytes, changes: list[EntryChange]) -> bool:
+        """Adds the change that a record means for a young copy, and returns whether that has needed no other rule."""
+        if self._table.young.is_copy_of(key, value):  # it was installed before its commit
+            return True
+        previous = self._table.young.get_previous(key, value, is_copy=True)
+        change = None if previous is None else self._plan_entry_update(key, previous, value)
+        if change is not None:
+            changes.append(change)
+        return change is not None
 
     def _get_current_flow(self, key: bytes, value: bytes | None) -> LocalFlow | None:
         """Returns the local flow for a key, or None if there is none or it is outdated.
@@ -213,13 +229,13 @@ class FlowInstaller:
 
     def iter_missing_flows(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields the key and record of each remote flow that the kernel should have but lacks."""
-        for key, value in self._remote_flows.items():
-            if self._local_flows.get(key) is None and self._plan_entry_creation(key, value):
+        for key, value in self._remote_flows.items(self._table.young.records):
+            if key not in self._table and self._plan_entry_creation(key, value):
                 yield key, value
 
     def _iter_required_changes(self) -> Iterator[EntryChange]:
         get_flow = self._local_flows.get
-        for key, value in self._remote_flows.items():
+        for key, value in self._remote_flows.items(self._table.young.records):
             # Nearly every record has closed before it was installed, or equals its copy.
             if (local_flow := get_flow(key)) is None:
                 if value[STATE_OFFSET] in CLOSED_STATES:
@@ -308,7 +324,9 @@ class FlowInstaller:
         """Changes for entries that exist in the kernel with a different NAT mapping."""
         for change in changes:
             key, value, _ = change
-            if (local_flow := self._local_flows.get(key)) is None:
+            if self._table.young.get_previous(key, value, is_copy=True) is not None:
+                to_update.append(change)
+            elif (local_flow := self._local_flows.get(key)) is None:
                 to_create.append(change)
             elif self._is_mere_renewal(local_flow, value):
                 self._copies.mark_installed(key, value, created=False)
@@ -371,6 +389,7 @@ class FlowInstaller:
         for existing in self._ctnetlink.find_conflicts(entry):
             existing_key, existing_value = entry_to_record(existing, self._table.now_ms, 0)
             if existing[_IDENTITY_FIELDS] == entry[_IDENTITY_FIELDS] and not is_tuple_reused(value, existing_value):
+                self._table.needs_dump = True  # the entry may stay without a flow
                 if not is_earlier_connection_stage(existing_value, value):
                     return False
                 if not _can_update_in_place(existing_value, change):

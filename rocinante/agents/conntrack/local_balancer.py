@@ -20,6 +20,11 @@ class ScanObserver(Protocol):
     def closed(self) -> ClosedEntries | None:
         """Counts the entries that the scan skips, if the observer needs that."""
 
+    @property
+    def needs_dump(self) -> bool:
+        """Whether the observer needs every entry as the kernel has it. Otherwise it may get only those of the open
+        flows that are replicated, and some of them without counters."""
+
     def add(self, entries: Iterable[ConntrackEntry]) -> None: ...
 
 

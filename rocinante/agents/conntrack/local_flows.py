@@ -4,7 +4,7 @@ Performs no I/O.
 A flow is written when it starts, when its state, mark or NAT mapping changes, and when its client has moved to this
 gateway. While it has packets, it is also renewed several times per timeout."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from rocinante.agents.conntrack import constants
@@ -45,8 +45,11 @@ from rocinante.agents.conntrack.record_conversion import (
 )
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
+from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.agents.conntrack.traffic import TrafficObserver
 from rocinante.agents.conntrack.write_queue import WriteQueue
+from rocinante.agents.conntrack.young_events import YoungEvents
+from rocinante.agents.conntrack.young_flows import YoungFlows
 from rocinante.flows.layout import STATE_OFFSET, WIDE_BYTES
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import times_ms
@@ -74,17 +77,18 @@ class LocalFlows:
         is_active_active: bool = False,
         default_timeouts_s: Sequence[int] = UNKNOWN_TIMEOUTS,
     ) -> None:
-        self.table = table = FlowTable(scope, remote_flows, default_timeouts_s)
+        young = YoungFlows(disables_window_checks=is_active_active)
+        self.table = table = FlowTable(scope, remote_flows, young, default_timeouts_s)
         self.traffic = traffic = TrafficObserver(table)
         self.queue = queue = WriteQueue(table, traffic)
         self.orphans = Orphans(table, traffic, queue)
         self.removals = FlowRemovals(table, traffic, queue)
         self.copies = Copies(table, traffic, queue)
         self.new_flows = NewFlows(table, traffic, queue, self.removals)
-        self.get = table.flows.get
+        self.get = table.get
         remote_flows.is_own_record, remote_flows.on_overwritten = queue.confirm_write, queue.merge_overwritten_record
         remote_flows.get_confirmed_ms = lambda key: flow.confirmed_ms if (flow := self.get(key)) else -1
-        remote_flows.is_local = lambda key: key in table.flows or key in queue.ended
+        remote_flows.is_local = lambda key: key in table or key in queue.ended
         remote_flows.is_stale_end = self.orphans.handle_end_record
         self._half_open = half_open
         self._is_active_active = is_active_active
@@ -92,21 +96,41 @@ class LocalFlows:
         """Connections for which the caller must disable TCP window checks."""
 
     def __len__(self) -> int:
-        return len(self.table.flows)
+        return len(self.table)
 
     def flows(self) -> list[LocalFlow]:
-        return list(self.table.flows.values())
+        return self.table.list_flows()
+
+    def follow_window_checks(self, *, are_enabled: bool) -> None:
+        """Follows the kernel's setting. While it checks no TCP windows at all, a young flow needs no request for that,
+        which would cost as much as all of its events."""
+        young = self.table.young
+        if young.disables_window_checks != (self._is_active_active and are_enabled):
+            self.table.promote(young.open)
+            young.disables_window_checks = not young.disables_window_checks
 
     def adjust_clock(self, delta_ms: int) -> None:
         """Shifts the timestamps of all flows after the cluster time was found to be `delta_ms` ahead of `now_ms`."""
         if abs(delta_ms) < constants.CLOCK_TOLERANCE_MS:
             return
         self.traffic.shift_timestamps(delta_ms)
+        self.table.promote(self.table.young.records)
         for flow in self.table.flows.values():
             has_record = flow.written_ms >= 0 or self.table.remote_flows.get(flow.key) is not None
             flow.shift_timestamps(delta_ms, is_written=has_record and flow.key not in self.queue.dirty)
 
     # --- Entries in the kernel
+
+    def choose_event_handler(self) -> Callable[[ConntrackEntry], None]:
+        """Returns the function for the next batch of events, other than destroy events."""
+        if self.queue.has_stale_events:
+            return self.on_stale_event
+        is_current = self.table.remote_flows.is_complete and not self.traffic.has_events_from_before_release
+        if not is_current or self.queue.delay_ms or self.new_flows.is_flooded:
+            return self.on_entry
+        claims = self.queue.ended, self.removals.pending_deletes, self.removals.restoring
+        is_routed = self.traffic.role is GatewayRole.ACTIVE_ACTIVE
+        return YoungEvents(self.table, self.on_entry, claims, self._half_open, is_routed).apply
 
     def on_destroy(self, entry: ConntrackEntry, deleter_port: int = 0) -> None:
         """Handles a conntrack destroy event. `deleter_port` is the netlink port ID of the socket that deleted the
@@ -140,9 +164,7 @@ class LocalFlows:
         self, entry: ConntrackEntry, *, from_event: bool = True, is_stale: bool = False, from_dump: bool = False
     ) -> None:
         """Updates the flow for a conntrack entry from an event or scan, and marks it dirty if it must be written.
-        Unlike the result of a lookup, an entry `from_dump` can be older than the last event.
-
-        This is a hot path, so it avoids calls that would have no effect."""
+        Unlike the result of a lookup, an entry `from_dump` can be older than the last event."""
         if (not self._half_open and entry.tcp_state in HALF_OPEN_STATES) or not is_replicable(entry):
             return
         if entry.tcp_state == SYN_RECV and not entry.status & SEEN_REPLY:  # the agent has promoted it
@@ -153,6 +175,9 @@ class LocalFlows:
             self.removals.entries_to_recheck.append(entry)
             return
         if self.removals.restoring and self.removals.displaces_deleted_entry(key, value):
+            return
+        is_young = not (from_event or is_stale) and key in table.young.records
+        if is_young and table.young.observe_entry(key, value, entry, table.now_ms):
             return
         flow = self.get(key)
         if flow is None or (from_event and is_tuple_reused(value, flow.value)):
@@ -171,7 +196,7 @@ class LocalFlows:
     def _has_ended_during_scan(self, key: bytes) -> bool:
         """The kernel prepares each part of a dump in advance, so the event of an end can overtake it."""
         ended = self.queue.ended.get(key)
-        return key in self.new_flows.closed_during_scan if ended is None else ended.last_scan == self.table.scan_number
+        return key in self.table.closed_during_scan if ended is None else ended.last_scan == self.table.scan_number
 
     def _add_flow(self, key: bytes, value: bytes, entry: ConntrackEntry, *, from_event: bool, is_stale: bool) -> None:
         # An event for a half-open connection, such as a mark change, may omit the state.
@@ -282,11 +307,20 @@ class LocalFlows:
 
     # --- Table scans
 
-    def start_scan(self) -> None:
-        """Starts a table scan, during which the caller passes every conntrack entry to `on_entry`."""
+    def start_scan(self, *, is_dump: bool = True) -> list[bytes]:
+        """Starts a table scan, and returns the young flows that it must find. The caller passes their entries and those
+        of all flows that are not young to `on_entry`. For a dump, it passes all other entries too."""
         table = self.table
+        table.young.forget_expired(table.now_ms)
+        if table.needs_dump:  # the young flows may have missed events too
+            table.promote_open_flows()
+        aged, exchanges = table.young.classify(table.now_ms, table.grace_ms)
+        table.promote(aged)
+        table.needs_dump = table.needs_dump and not is_dump
+        table.is_dumping = is_dump
         table.scan_number, table.scan_started_ms = table.scan_number + 1, table.now_ms
-        self.new_flows.closed_during_scan.clear()
+        table.closed_during_scan.clear()
+        return exchanges
 
     def list_unseen_flows(self) -> list[LocalFlow]:
         """Returns the flows that the current scan has not found. Scans skip the entries in TIME_WAIT, and their expiry
@@ -309,6 +343,8 @@ class LocalFlows:
         ]
         table.counters.missed += sum(flow.value[STATE_OFFSET] != TIME_WAIT for flow in missing)
         lost_count = self.removals.finish_scan(missing)
-        table.last_full_scan_ms = self.new_flows.last_written_ms = table.scan_started_ms
+        table.last_scan_ms = self.new_flows.last_written_ms = table.scan_started_ms
+        if table.is_dumping:
+            table.last_dump_ms, table.is_dumping = table.scan_started_ms, False
         self.new_flows.was_sole_forwarder = False
         return lost_count

@@ -7,10 +7,13 @@ A connection that has closed before the agent reads its first event is ignored, 
 record. It is written only to replace the record of an earlier connection, or if another gateway may have a part of it.
 """
 
-from typing import Final
-
-from rocinante.agents.conntrack.constants import DEADLINE_TOLERANCE_MS, ENDED_FLOW_TIMEOUT_S, TIMEOUT_RESOLUTION_MS
-from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.constants import (
+    DEADLINE_TOLERANCE_MS,
+    ENDED_FLOW_TIMEOUT_S,
+    HANDSHAKE_EVENTS,
+    TIMEOUT_RESOLUTION_MS,
+)
+from rocinante.agents.conntrack.entry import PROBE_ZONE, ConntrackEntry
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, LocalFlow
 from rocinante.agents.conntrack.flow_removals import FlowRemovals
 from rocinante.agents.conntrack.flow_table import FlowTable
@@ -35,9 +38,6 @@ from rocinante.flows.layout import STATE_OFFSET, WIDE_BYTES
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import times_ms
 
-_HANDSHAKE_EVENTS: Final = 2
-"""The number of events that an untracked connection can cause before it is assured."""
-
 
 class NewFlows:
     def __init__(self, table: FlowTable, traffic: TrafficObserver, queue: WriteQueue, removals: FlowRemovals) -> None:
@@ -45,8 +45,6 @@ class NewFlows:
         self._traffic = traffic
         self._queue = queue
         self._removals = removals
-        self.closed_during_scan: set[bytes] = set()
-        """Closed connections that are not tracked, and that the current dump may still show as open."""
         self.asymmetric_flow_ms = 0
         """The last time at which a flow began here whose responses may reach another gateway."""
         self.is_flooded = False
@@ -64,24 +62,26 @@ class NewFlows:
         """Tracks an entry, unless it is out of scope, is part of a flood, has already closed, or was cut."""
         table, queue = self._table, self._queue
         scope = table.scope
-        if (previous := table.flows.get(key)) is not None:
+        if (previous := table.get(key)) is not None:
             self._removals.remove(previous)  # the end of the previous connection with this tuple was not reported
         if not (scope.is_replicated(entry) and scope.matches_filters(key)):
+            if entry.zone != PROBE_ZONE and self._removals.balancer.is_balanced(entry):
+                table.needs_dump = True  # only that counts it
             return None
         if not entry.status & SEEN_REPLY and self._is_guess(entry):
             return None
         is_assured = entry.status & ASSURED != 0
         if from_event:
-            table.counters.unassured += -_HANDSHAKE_EVENTS if is_assured else 1
+            table.counters.unassured += -HANDSHAKE_EVENTS if is_assured else 1
         remote_value = table.remote_flows.get(key)
         is_urgent = previous is not None or key in queue.ended or remote_value is not None
         if self._traffic.role is GatewayRole.ACTIVE_ACTIVE and entry.reply_destination not in scope.return_addresses:
             is_urgent, self.asymmetric_flow_ms = True, table.now_ms if from_event else self.asymmetric_flow_ms
         if self.is_flooded and not is_assured and not is_urgent:
+            table.needs_dump = True
             return None
         if entry.tcp_state in CLOSED_STATES and table.remote_flows.is_synced and not is_urgent:
-            if table.scan_started_ms != table.last_full_scan_ms:
-                self.closed_during_scan.add(key)
+            table.note_closed(key)
             return None
         if queue.delay_ms:
             # Only its record makes a drain wait for a flow that the operator's own rules have sent to a backend.
@@ -93,7 +93,7 @@ class NewFlows:
             if may_be_old and not self._removals.outlives_cut(key, remote_value):
                 self._removals.queue_entry_deletion(key, entry)
                 return None
-            remote_value, flow.created_ms = None, flow.created_ms or max(table.last_full_scan_ms, cut_ms + 1)
+            remote_value, flow.created_ms = None, flow.created_ms or max(table.last_dump_ms, cut_ms + 1)
         if from_event and remote_value is not None and is_tuple_reused(value, remote_value):
             table.remote_flows.remove(key)
             remote_value = None

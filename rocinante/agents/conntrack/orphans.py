@@ -33,7 +33,7 @@ class Orphans:
     def handle_end_record(self, key: bytes, end_record: bytes) -> bool:
         """Returns whether the local flow outlives another gateway's final record for now. It does if that belongs to an
         earlier connection with the same tuple, or if the other gateway has only lost the entry of an open one."""
-        (ended_ms, updated_ms), flow = times_ms(end_record), self._table.flows.get(key)
+        (ended_ms, updated_ms), flow = times_ms(end_record), self._table.get(key)
         if flow is None:
             return False
         if flow.is_created_after(ended_ms):
@@ -52,12 +52,14 @@ class Orphans:
     def handle_expired_records(self, keys: Iterable[bytes]) -> None:
         """Handles expired records. An entry normally times out by itself. If it has long to live, another datacenter
         has ended the flow while the link was down, and only the tombstone has arrived."""
-        flows = (flow for key in keys if (flow := self._table.flows.get(key)) and self._table.is_long_lived(flow))
-        self.handle_deleted_records([flow.key for flow in flows if self._table.remote_flows.get(flow.key) is None])
+        table = self._table
+        unsettled = [key for key in keys if key in table.flows or key in table.young.open]
+        flows = (flow for key in unsettled if (flow := table.get(key)) and table.is_long_lived(flow))
+        self.handle_deleted_records([flow.key for flow in flows if table.remote_flows.get(flow.key) is None])
 
     def handle_deleted_records(self, keys: Iterable[bytes]) -> None:
         for key in keys:
-            if (flow := self._table.flows.get(key)) is None or flow.written_ms == ENDED_REMOTELY:
+            if (flow := self._table.get(key)) is None or flow.written_ms == ENDED_REMOTELY:
                 continue
             if self._traffic.find_carrier(flow) is Carrier.OTHER:
                 self.waiting[key] = _Orphan(self._table.scan_number, flow.written_ms, flow.confirmed_ms)
@@ -76,7 +78,7 @@ class Orphans:
         """Returns the keys of the orphans whose wait has ended, and whose entries must now expire."""
         ended = []
         for key in [key for key, orphan in self.waiting.items() if orphan.last_scan < self._table.scan_number - 1]:
-            if (flow := self._table.flows.get(key)) is not None and self.lacks_record(flow):
+            if (flow := self._table.get(key)) is not None and self.lacks_record(flow):
                 if self._traffic.find_carrier(flow) is Carrier.OTHER:
                     ended.append(key)
                 else:

@@ -46,3 +46,5 @@ cpdef bytes add_backend(bytes key, bytes value)
 
 @cython.locals(width=cython.int, index=cython.int)
 cpdef bytes strip_backend(bytes value)
+
+cpdef get_batch_kind(bytes key, bytes value)

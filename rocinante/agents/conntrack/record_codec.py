@@ -9,11 +9,13 @@ The backend of an open connection with DNAT is the source of its reply tuple. It
 `flow cut --backend`, and says nothing new to a gateway. The agent adds it to the records that it writes and removes it
 from those that it reads, so its rules never see the field."""
 
-from typing import Final
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
 
 from rocinante.agents.conntrack import layout as kernel
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.flows import layout
+from rocinante.flows.batch import BatchKind, build_batch, build_variable_length_batch
 from rocinante.flows.extensions import pack_extensions, read_extensions
 from rocinante.flows.value import append_variable_fields
 
@@ -169,3 +171,31 @@ def strip_backend(value: bytes) -> bytes:
     for index in range(width + 2):
         result[layout.BACKEND_OFFSET + index] = 0
     return bytes(result)
+
+
+def get_batch_kind(key: bytes, value: bytes) -> BatchKind:
+    """Returns the format of the batches that can hold a record."""
+    if len(value) == layout.NARROW_BYTES:
+        return BatchKind.V4
+    return BatchKind.V6 if len(value) == layout.WIDE_BYTES and len(key) == layout.KEY_V6_BYTES else BatchKind.VARIABLE
+
+
+def encode_batches(records: Iterable[tuple[Any, bytes, bytes]]) -> list[tuple[list[Any], bytes]]:
+    """Takes flows with their key and value, and groups them by format. Returns each group with its encoded batch, in
+    which the records name their backend."""
+    groups: dict[BatchKind, tuple[list[Any], list[tuple[bytes, bytes]]]] = {}
+    for flow, key, value in records:
+        kind = get_batch_kind(key, value)
+        if kind not in groups:
+            groups[kind] = [], []
+        flows, pairs = groups[kind]
+        flows.append(flow)
+        pairs.append((key, add_backend(key, value)))
+    return [(flows, encode_records(kind, pairs)) for kind, (flows, pairs) in groups.items()]
+
+
+def encode_records(kind: BatchKind, records: Sequence[tuple[bytes, bytes]]) -> bytes:
+    """Encodes (key, value) pairs as a batch of the given kind."""
+    if kind is BatchKind.VARIABLE:
+        return build_variable_length_batch(records)
+    return build_batch(kind, len(records), [part for record in records for part in record])

@@ -5,19 +5,16 @@ together. Equivalent records can have different layouts, so always compare recor
 never bytewise."""
 
 import struct
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, Protocol
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 from rocinante.agents.conntrack.entry import ICMP_ECHO_TYPES, UNKNOWN_TIMEOUTS, ConntrackEntry, default_timeout_index
 from rocinante.agents.conntrack.layout import ASSURED, ESTABLISHED, NO_STATE, SEEN_REPLY, SYN_RECV, SYN_SENT, TCP
-from rocinante.agents.conntrack.record_codec import add_backend
-from rocinante.flows import BatchKind, FlowFlag, TcpState
-from rocinante.flows.batch import build_batch, build_variable_length_batch
+from rocinante.flows import FlowFlag, TcpState
 from rocinante.flows.extensions import ExtensionKind, Extensions, pack_extensions, read_extensions
 from rocinante.flows.layout import (
     BACKEND_V4,
     FLAGS_OFFSET,
-    KEY_V6,
     NARROW_BYTES,
     NARROW_LAYOUT,
     PROTOCOL_OFFSET,
@@ -249,37 +246,6 @@ def with_deadline(value: bytes, deadline_ms: int) -> bytes:
 def make_end_record(value: bytes, now_ms: int) -> bytes:
     """Returns the final record of a flow, with its deadline and update time both set to `now_ms`."""
     return 2 * now_ms.to_bytes(8) + value[16:]
-
-
-def get_batch_kind(key: bytes, value: bytes) -> BatchKind:
-    """Returns the flow batch format (`BatchKind`) that can hold a record with this key and value."""
-    if len(value) == NARROW_BYTES:
-        return BatchKind.V4
-    return BatchKind.V6 if len(value) == WIDE_BYTES and len(key) == KEY_V6.size else BatchKind.VARIABLE
-
-
-class _HasFlowKeyValue(Protocol):
-    """Any object with a record key and value, such as a `LocalFlow`."""
-
-    key: bytes
-    value: bytes
-
-
-def encode_batches[RecordT: _HasFlowKeyValue](flows: Iterable[RecordT]) -> Iterator[tuple[list[RecordT], bytes]]:
-    """Groups flows by record format (`BatchKind`), and yields each group with its encoded batch, in which the records
-    name their backend."""
-    flows_by_kind: dict[BatchKind, list[RecordT]] = {}
-    for flow in flows:
-        flows_by_kind.setdefault(get_batch_kind(flow.key, flow.value), []).append(flow)
-    for kind, group in flows_by_kind.items():
-        yield group, encode_records(kind, [(flow.key, add_backend(flow.key, flow.value)) for flow in group])
-
-
-def encode_records(kind: BatchKind, records: Sequence[tuple[bytes, bytes]]) -> bytes:
-    """Encodes (key, value) pairs as a batch of the given kind."""
-    if kind is BatchKind.VARIABLE:
-        return build_variable_length_batch(records)
-    return build_batch(kind, len(records), [part for record in records for part in record])
 
 
 _TCP_STATE_ORDER: Final = (

@@ -1,5 +1,5 @@
 """Caches the flows whose latest record was written by another gateway, like the external cache of conntrackd. A
-takeover installs them in the kernel. Performs no I/O.
+takeover installs them in the kernel. Performs no I/O. Compiled with Cython.
 
 A flow leaves the cache when the watch delivers this gateway's own record of it, so this gateway must not end the flows
 in the cache. The cache also holds flows that were cut (flows/extensions.py), which are never installed.
@@ -8,8 +8,8 @@ Uncommitted records are used only for unknown flows. Such a flow counts as remot
 arrives. If none arrives in time, the write has failed and the flow is removed, because no watch event would ever remove
 it."""
 
-from collections.abc import Callable, Iterable, Iterator
-from itertools import filterfalse, islice, takewhile
+from collections.abc import Callable, Container, Iterable, Iterator
+from itertools import chain, filterfalse, islice, takewhile
 from typing import Final
 
 from rocinante.agents.conntrack.record_codec import strip_backend
@@ -60,6 +60,11 @@ class RemoteFlows:
         self.is_synced = False
         """Whether at least one full sync has completed."""
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether a flow without a record here has none in the cluster, as far as the watch has delivered it."""
+        return self.is_synced and not self._is_in_full_sync
+
     def __len__(self) -> int:
         return sum(map(len, self._active_records.values()))
 
@@ -99,14 +104,16 @@ class RemoteFlows:
         value = self.get(key)
         return None if value is None or read_cut_time_ms(value) is not None else value
 
-    def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yields the key and latest record of each flow that was not cut (forcibly terminated)."""
+    def items(self, excluded: Container[bytes] = ()) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the key and latest record of each flow that was not cut (forcibly terminated). It may omit the keys in
+        `excluded`."""
+        is_excluded = excluded.__contains__
         tables = list(self._active_records.values())
         uncommitted = [(key, value) for key, (value, _) in self._uncommitted.items() if self.get_committed(key) is None]
         if len(tables) == 1 and not self._cut_records:
-            yield from list(tables[0].items())
+            yield from [(key, tables[0][key]) for key in filterfalse(is_excluded, tables[0])]
         else:
-            for key in dict.fromkeys(key for records in tables for key in records):
+            for key in dict.fromkeys(filterfalse(is_excluded, chain(*tables))):
                 if (value := self.get(key)) is not None and (
                     key not in self._cut_records or value is not self._cut_records[key][1]
                 ):

@@ -7,7 +7,7 @@ identifies the conntrack table, because every boot and every network namespace h
 import socket
 import sys
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, fields
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -118,9 +118,9 @@ class SavedStateStore:
 
     def save(self, state: ConntrackSavedState) -> None:
         """Saves the state for the next agent process."""
-        sets = {name: value for name, value in asdict(state).items() if isinstance(value, frozenset)}
-        texts = {name: [item.hex() for item in value] for name, value in sets.items()}
-        self._storage.write(asdict(state) | texts | {"table": self._table_id})
+        values = {field.name: getattr(state, field.name) for field in fields(state)}
+        texts = {name: [item.hex() for item in value] for name, value in values.items() if isinstance(value, frozenset)}
+        self._storage.write(values | texts | {"table": self._table_id})
 
 
 def get_table_id() -> str:

@@ -28,6 +28,7 @@ class SharingPolicy:
         self._delay_ms = round(1000 * delay_s)
         self._log_line = log_line
         self._delay_resumes_s = -inf
+        self._catch_up_ends_s = inf
         self._flood = FloodDetector()
         self.pacer = EventPacer()
 
@@ -53,6 +54,17 @@ class SharingPolicy:
             local_flows.table.now_ms - local_flows.new_flows.asymmetric_flow_ms < constants.ASYMMETRIC_FLOW_MEMORY_MS
         )
         return pause_s if self._may_wait and not is_asymmetric else 0.0
+
+    def is_write_due(self, now_s: float, *, is_behind: bool) -> bool:
+        """While the agent is behind its events, many of the flows in them have already closed. It reads on before it
+        writes, so that those are never written, and the ones that last do not wait for them."""
+        if now_s < self._cluster.flush_due_s:
+            return False
+        self._catch_up_ends_s = min(self._catch_up_ends_s, now_s + constants.CATCH_UP_S_MAX)
+        if is_behind and self.event_pause_s and now_s < self._catch_up_ends_s:
+            return False
+        self._catch_up_ends_s = inf
+        return True
 
     def update_delay(self, now_s: float) -> None:
         """Queues the delayed flows that are due. All are, unless this gateway keeps their traffic."""

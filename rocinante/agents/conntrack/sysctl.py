@@ -113,6 +113,10 @@ def read_default_timeouts() -> list[int]:
     return defaults_s
 
 
+def are_window_checks_enabled() -> bool:
+    return _read_sysctl("nf_conntrack_tcp_be_liberal") != "1"
+
+
 def read_table_usage() -> TableUsage:
     return TableUsage(int(_read_sysctl("nf_conntrack_count") or 0), int(_read_sysctl("nf_conntrack_max") or 0))
 

@@ -66,6 +66,7 @@ class TrafficObserver:
         elif self.role.is_standby and not role.is_standby:
             self.takeover_scan = self._table.scan_number
         self.role = role
+        self._table.needs_dump = True
 
     def follow_routes(self) -> None:
         """Call it regularly."""
@@ -117,7 +118,7 @@ class TrafficObserver:
             flow.base_counters = tuple(max(total - own, 0) for total, own in zip(recorded, counters, strict=True))
             client_packet_ms = UNKNOWN_TIME if flow.base_counters[0] else packet_ms
         else:
-            client_packet_ms = packet_ms = max(packet_ms, self._table.last_full_scan_ms)
+            client_packet_ms = packet_ms = max(packet_ms, self._table.last_scan_ms)
         if counters[0] > (previous or NO_COUNTS)[0]:
             flow.client_packet_ms = max(flow.client_packet_ms, client_packet_ms)
         flow.counters = counters

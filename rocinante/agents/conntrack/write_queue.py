@@ -3,15 +3,15 @@
 Changes are coalesced, so only the latest state of a flow is written."""
 
 from collections.abc import Iterable, Iterator
-from itertools import chain, islice
+from itertools import chain
 
 from rocinante.agents.conntrack.constants import CLOCK_TOLERANCE_MS, ENDED_FLOWS_MAX
 from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.flow_table import FlowTable
+from rocinante.agents.conntrack.record_codec import encode_batches
 from rocinante.agents.conntrack.record_conversion import (
     STICKY_FLAGS,
     STICKY_FLAGS_OFFSET,
-    encode_batches,
     has_newer_seqadj,
     make_end_record,
     merge_remote_record,
@@ -19,19 +19,21 @@ from rocinante.agents.conntrack.record_conversion import (
     with_update_time,
 )
 from rocinante.agents.conntrack.traffic import TrafficObserver
-from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, mark_as_cut
+from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, mark_as_cut, read_cut_time_ms
 from rocinante.flows.layout import STATE_OFFSET
 from rocinante.flows.record import CLOSED_STATES
 from rocinante.flows.value import times_ms
+
+WrittenFlow = LocalFlow | bytes
+"""A flow in a batch, or the key of a young one."""
 
 
 class WriteQueue:
     def __init__(self, table: FlowTable, traffic: TrafficObserver) -> None:
         self._table = table
-        self._flows, self._remote_flows = table.flows, table.remote_flows
+        self._young, self._remote_flows = table.young, table.remote_flows
         self._traffic = traffic
-        self.dirty: dict[bytes, LocalFlow] = {}
-        """Flows whose current state the cluster lacks."""
+        self.dirty = table.dirty
         self.ended: dict[bytes, LocalFlow] = {}
         """Flows that were removed from the kernel and whose final record has not been written yet."""
         self.delayed: dict[bytes, LocalFlow] = {}
@@ -55,7 +57,7 @@ class WriteQueue:
     @property
     def pending_count(self) -> int:
         """Number of flows that are waiting to be written to the cluster."""
-        return len(self.dirty) + len(self.ended)
+        return len(self.dirty) + len(self.ended) + len(self._young.unwritten)
 
     def mark_dirty(self, flow: LocalFlow) -> None:
         """Queues a flow to be rewritten because the cluster lacks its current state.
@@ -77,13 +79,14 @@ class WriteQueue:
 
     def is_committed(self, key: bytes) -> bool:
         """Returns whether the cluster has the current state of the flow or does not need it."""
-        if (flow := self._flows.get(key)) is None or flow.confirmed_ms == times_ms(flow.value)[1]:
+        if (flow := self._table.get(key)) is None or flow.confirmed_ms == times_ms(flow.value)[1]:
             return True
         remote_value = self._remote_flows.get_committed(key)
         return remote_value is not None and not state_differs(flow.value, remote_value)
 
     def list_unshared_flows(self) -> list[LocalFlow]:
         """Returns the queued flows that began here, and that neither the cluster nor another gateway needs yet."""
+        self._table.promote(self._young.unwritten)
         return [
             flow
             for flow in self.dirty.values()
@@ -99,12 +102,17 @@ class WriteQueue:
 
     def take_batches(
         self, limit: int, *, only_stored: bool = False, only_new: bool = False
-    ) -> Iterator[tuple[list[LocalFlow], bytes]]:
+    ) -> Iterator[tuple[list[WrittenFlow], bytes]]:
         """Dequeues up to `limit` flows for writing to the cluster, and yields them with one encoded batch per record
         format.
 
         With `only_stored`, which is used while the cluster is full, only flows that already have a record are taken.
-        With `only_new`, only connections that started on this gateway and were never written are taken."""
+        With `only_new`, only connections that started on this gateway and were never written are taken.
+
+        If more than `limit` wait, the open flows with responses come first. They must not wait behind closed ones, or
+        behind a flood."""
+        young, now_ms = self._young, self._table.now_ms
+        self._table.promote(young.unwritten if only_stored or only_new else young.list_overtaking())
         candidates: Iterable[LocalFlow] = (
             self.dirty.values() if only_new else chain(self.ended.values(), self.dirty.values())
         )
@@ -112,27 +120,41 @@ class WriteQueue:
             candidates = (flow for flow in candidates if flow.written_ms == -1 and flow.is_created_after(0))
         if only_stored:
             candidates = (flow for flow in candidates if self._has_cluster_record(flow))
-        elif len(self.dirty) > limit:  # the renewals of established flows must not wait behind a flood of new ones
-            queued = list(candidates)
-            candidates = chain(
-                (flow for flow in queued if flow.value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS),
-                (flow for flow in queued if not flow.value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS),
-            )
-        taken = []
-        for flow in list(islice(candidates, limit)):
-            if self.ended.pop(flow.key, None) is flow and self._is_outdated_end(flow):
-                continue
-            taken.append(flow)
-            after_ms = flow.written_ms
-            if self.dirty.pop(flow.key, None):
-                self.delayed.pop(flow.key, None)
-                self.never_delayed.discard(flow.key)
-                remote_value = self._remote_flows.get_live(flow.key)
-                if remote_value is not None:
-                    flow.value = merge_remote_record(flow.value, remote_value)
-                    after_ms = max(after_ms, times_ms(remote_value)[1])
-            flow.prepare_write(self._table.now_ms, after_ms)
-        yield from encode_batches(taken)
+        flows, keys = list(candidates), list(young.unwritten)
+        if len(flows) + len(keys) > limit:
+            waiting: list[WrittenFlow] = [*flows, *keys]
+            first = sorted(waiting, key=self._rank)[:limit]
+            flows = [item for item in first if not isinstance(item, bytes)]
+            keys = [item for item in first if isinstance(item, bytes)]
+        records: list[tuple[WrittenFlow, bytes, bytes]] = [
+            (flow, flow.key, flow.value) for flow in flows if self._prepare_write(flow)
+        ]
+        records += young.prepare_writes(keys, now_ms)
+        yield from encode_batches(records)
+
+    def _rank(self, flow: WrittenFlow) -> int:
+        """Returns 0 for an open flow with responses or a cut, 1 for any other end, and 2 for any other flow."""
+        value = self._young.records[flow][0] if isinstance(flow, bytes) else flow.value
+        if read_cut_time_ms(value) is not None:
+            return 0
+        if value[STATE_OFFSET] in CLOSED_STATES or times_ms(value)[0] <= self._table.now_ms:
+            return 1
+        return 0 if value[STICKY_FLAGS_OFFSET] & STICKY_FLAGS else 2
+
+    def _prepare_write(self, flow: LocalFlow) -> bool:
+        """Dequeues a flow, and returns whether it must still be written."""
+        if self.ended.pop(flow.key, None) is flow and self._is_outdated_end(flow):
+            return False
+        after_ms = flow.written_ms
+        if self.dirty.pop(flow.key, None):
+            self.delayed.pop(flow.key, None)
+            self.never_delayed.discard(flow.key)
+            remote_value = self._remote_flows.get_live(flow.key)
+            if remote_value is not None:
+                flow.value = merge_remote_record(flow.value, remote_value)
+                after_ms = max(after_ms, times_ms(remote_value)[1])
+        flow.prepare_write(self._table.now_ms, after_ms)
+        return True
 
     def _is_outdated_end(self, flow: LocalFlow) -> bool:
         """Returns whether another gateway has written a flow since the end that waits to be written here."""
@@ -146,10 +168,14 @@ class WriteQueue:
         """Returns whether the cluster has a record of the flow from any gateway."""
         return flow.confirmed_ms >= 0 or self._remote_flows.get_committed(flow.key) is not None
 
-    def requeue(self, flows: Iterable[LocalFlow]) -> None:
+    def requeue(self, flows: Iterable[WrittenFlow]) -> None:
         """Requeues flows whose write to the cluster failed."""
         for flow in flows:
-            current = self._flows.get(flow.key)
+            if isinstance(flow, bytes):  # if it has ended since, it has a final record of its own
+                if (current := self._table.get(flow)) is not None and current.written_ms >= 0:
+                    self.dirty.setdefault(flow, current)
+                continue
+            current = self._table.get(flow.key)
             if current is flow:
                 self.dirty.setdefault(flow.key, flow)
             elif current is None:
@@ -164,7 +190,9 @@ class WriteQueue:
     def confirm_write(self, key: bytes, value: bytes) -> bool:
         """Returns whether a record delivered by the watch was written by this gateway, and if so marks that write as
         confirmed."""
-        flow = self._flows.get(key) or self.ended.get(key)
+        if (is_own := self._young.confirm_write(key, value)) is not None:
+            return is_own
+        flow = self._table.get(key) or self.ended.get(key)
         if flow is None:
             return False
         if not flow.confirm_write(value):
@@ -176,7 +204,7 @@ class WriteQueue:
     def merge_overwritten_record(self, key: bytes, remote_value: bytes, own_value: bytes) -> None:
         """Handles a concurrent write in which this gateway's record overwrote another gateway's. Queues a merged record
         if the other one had additional extension fields or higher counters."""
-        flow = self._flows.get(key)
+        flow = self._table.get(key)
         if flow is None or times_ms(remote_value)[1] < flow.created_ms:  # an earlier connection with the same tuple
             return
         if merge_remote_record(own_value, remote_value) != own_value:
@@ -186,13 +214,14 @@ class WriteQueue:
     def start_full_sync(self) -> None:
         """Prepares for a full sync, in which the watch resends all of the cluster's flows."""
         self._sync_started_ms = self._table.now_ms
-        for flow in self._flows.values():
+        self._table.promote(self._young.records)
+        for flow in self._table.flows.values():
             flow.confirmed_ms = -1
 
     def finish_full_sync(self) -> None:
         """Completes a full sync, and marks this gateway's flows dirty if their records were not received. Such records
         have been lost, for example because the cluster was restored."""
-        for flow in self._flows.values():
+        for flow in self._table.flows.values():
             if flow.is_in_flight and flow.written_ms < self._sync_started_ms and self.is_expected_in_cluster(flow):
                 self.mark_dirty(flow)
 

@@ -53,6 +53,10 @@ class EntryTally:
         self._spacing = 1
         self._open_count = 0
 
+    @property
+    def needs_dump(self) -> bool:
+        return self.closed is not None or bool(self._kept_hosts)
+
     def add(self, entries: Iterable[ConntrackEntry]) -> None:
         frontends = self._frontends
         served = [entry for entry in entries if _get_frontend(entry) in frontends and entry.zone != PROBE_ZONE]

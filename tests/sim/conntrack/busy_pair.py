@@ -18,10 +18,12 @@ from .traffic import SERVER
 
 
 class BusyPair:
-    def __init__(self, sync_delay_s: float = 0.0, **settings) -> None:
+    def __init__(self, sync_delay_s: float = 0.0, closed_entries: int = 0, **settings) -> None:
         self.scheduler = Scheduler(1)
         self.site = FakeFlowCluster(self.scheduler, "dc1", 0)
-        options = replace(FAST_OPTIONS, install=InstallMode.ALWAYS, sync_delay_s=sync_delay_s)
+        options = replace(
+            FAST_OPTIONS, install=InstallMode.ALWAYS, sync_delay_s=sync_delay_s, closed_entries=closed_entries
+        )
         kernel_settings = KernelSettings(**{"liberal": True, "events": 1} | settings)
         self.active, self.standby = hosts = [
             GatewayHost(self.scheduler, name, self.site, SNAT_ADDRESS, kernel_settings, options) for name in "ab"

@@ -1,5 +1,6 @@
 """A simulated gateway host: its kernel, its addresses, and an agent process that runs the real agent code."""
 
+import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from errno import errorcode
@@ -7,11 +8,11 @@ from typing import Final, Protocol
 
 from rocinante.agents.clock import HostClock
 from rocinante.agents.conntrack.entry import UNKNOWN_TIMEOUTS, ConntrackStatus, default_timeout_index
-from rocinante.agents.conntrack.flow import LocalFlow
 from rocinante.agents.conntrack.gateway import Gateway
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import InstallMode
 from rocinante.agents.conntrack.saved_state import SavedStateStore
+from rocinante.agents.conntrack.write_queue import WrittenFlow
 from rocinante.agents.writer import ClusterWriter
 from tests.sim.scheduler import EPOCH_NS, Scheduler
 from tests.sim.state_file import MemoryStateFile
@@ -90,7 +91,7 @@ class FakeHostAddresses:
         pass
 
 
-class SimulatedWriter(ClusterWriter[LocalFlow]):
+class SimulatedWriter(ClusterWriter[WrittenFlow]):
     """A `ClusterWriter` that advances the simulation while the agent waits for the cluster."""
 
     def __init__(self, client: FakeClusterClient, clock: Callable[[], float], sleep: Callable[[float], None]) -> None:
@@ -99,6 +100,10 @@ class SimulatedWriter(ClusterWriter[LocalFlow]):
 
     def wait(self, timeout_s: float) -> None:
         self._sleep(timeout_s)
+
+
+def choose_closed_entries(seed: int) -> int:
+    return random.Random(f"closed {seed}").choice((0, 0, 20_000, 150_000))
 
 
 @dataclass(slots=True)
@@ -117,6 +122,8 @@ class AgentOptions:
     extra_virtual_addresses: frozenset[bytes] = frozenset()
     """Additional virtual addresses, which may be on a different gateway."""
     sync_delay_s: float = 0.0
+    closed_entries: int = 0
+    """Number of other closed connections that each dump skips. With many, most scans consist of lookups."""
 
 
 class AgentProcess:
@@ -178,7 +185,16 @@ class AgentProcess:
             state_store=host.state_store,
             read_free_entries=lambda: host.netlink.kernel.settings.max - len(host.netlink.kernel.entries),
             sync_delay_s=self._options.sync_delay_s,
+            checks_windows=lambda: not host.settings.liberal,
         )
+        dump = self.gateway._scanner.dump
+        start_dump = dump.start
+
+        def start_dump_of_busy_table(**options) -> None:
+            start_dump(**options)
+            dump.skipped_count += self._options.closed_entries
+
+        dump.start = start_dump_of_busy_table
 
     def _start_loop(self) -> None:
         assert self.gateway is not None

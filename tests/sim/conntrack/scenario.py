@@ -11,7 +11,7 @@ from tests.sim.scheduler import SimulationFailure
 
 from .actions import FaultInjector
 from .fake_cluster import FakeFlowCluster
-from .gateway import AgentOptions, GatewayHost
+from .gateway import AgentOptions, GatewayHost, choose_closed_entries
 from .invariants import InvariantChecker
 from .kernel.table import KernelSettings
 from .local_traffic import CONTAINER, SECOND_USER, SECOND_VIPS, BackgroundTraffic
@@ -106,6 +106,7 @@ class GatewaySimulation(runner.Simulation):
         )
         self._has_local_traffic = extra_rng.random() < LOCAL_TRAFFIC_PROBABILITY
         options.forward_uncommitted = random.Random(f"early {seed}").random() < UNCOMMITTED_PROBABILITY
+        options.closed_entries = choose_closed_entries(seed)
         self.injector = FaultInjector(scheduler, self.hosts, self.sites, self.traffic, self.invariants, rare_rng)
         self.invariants.hosts, self.invariants.get_sessions = self.hosts, lambda: self.traffic.sessions
         self.invariants.find_session = self.traffic.by_key.get

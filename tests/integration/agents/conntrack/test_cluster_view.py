@@ -14,8 +14,7 @@ from hypothesis import strategies as st
 
 from rocinante.agents.conntrack.cluster_view import GatewayGroupConnection, UngroupedGatewayConnection, rewrite_zone
 from rocinante.agents.conntrack.entry import ConntrackEntry
-from rocinante.agents.conntrack.record_codec import entry_to_record
-from rocinante.agents.conntrack.record_conversion import encode_records, get_batch_kind
+from rocinante.agents.conntrack.record_codec import encode_records, entry_to_record, get_batch_kind
 from rocinante.agents.errors import AgentError
 from rocinante.agents.writer import ClientFlowCluster
 from rocinante.cli.agent.conntrack_run import build_replication_scope

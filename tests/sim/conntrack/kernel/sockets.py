@@ -58,6 +58,9 @@ class SimulatedSocket:
             return self._next_dump_chunk()
         raise BlockingIOError
 
+    def receive_many(self, _limit: int, /) -> list[bytes]:
+        return [self.recv(0)]
+
     def getsockopt(self, _level: int, _option: int, /) -> int:
         """Returns the memory of the queued messages."""
         return 1_280 * len(self._receive_queue)

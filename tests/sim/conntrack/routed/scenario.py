@@ -4,6 +4,7 @@ import re
 from typing import Final
 
 from tests.sim import runner
+from tests.sim.conntrack.gateway import choose_closed_entries
 from tests.sim.conntrack.kernel.packet import TCP
 
 from .faults import FaultInjector
@@ -29,7 +30,9 @@ class RoutedSimulation(runner.Simulation):
 
     def simulate(self) -> None:
         scheduler, choice = self.scheduler, self.scheduler.random.choice
-        with open_world(scheduler, draw_plan(scheduler.random, SYNC_DELAYS_S[self.seed % len(SYNC_DELAYS_S)])) as world:
+        plan = draw_plan(scheduler.random, SYNC_DELAYS_S[self.seed % len(SYNC_DELAYS_S)])
+        plan.agent_options.closed_entries = choose_closed_entries(self.seed)
+        with open_world(scheduler, plan) as world:
             injector = self._create_injector(world)
             world.run_for(WARMUP_S)
             for _ in range(FIRST_FLOWS):

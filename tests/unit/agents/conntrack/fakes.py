@@ -12,8 +12,7 @@ from rocinante.agents.conntrack.installer import FlowInstaller
 from rocinante.agents.conntrack.layout import NO_STATE
 from rocinante.agents.conntrack.local_balancer import LocalBalancer, get_route
 from rocinante.agents.conntrack.local_flows import LocalFlows
-from rocinante.agents.conntrack.record_codec import entry_to_record
-from rocinante.agents.conntrack.record_conversion import encode_records, get_batch_kind
+from rocinante.agents.conntrack.record_codec import encode_records, entry_to_record, get_batch_kind
 from rocinante.agents.conntrack.remote_flows import RemoteFlows
 from rocinante.agents.conntrack.replication_scope import ReplicationScope
 from rocinante.agents.conntrack.roles import GatewayRole
@@ -87,7 +86,7 @@ class FakeGateway:
         key, value = entry_to_record(connection, self.local_flows.table.now_ms, GRACE_MS)
         self.receive_value(key, value)
         self.local_flows.copies.mark_installed(key, value)
-        return self.local_flows.table.flows[key]
+        return self.local_flows.get(key)
 
     def scan(self, *entries: ConntrackEntry) -> int:
         """Simulates a table scan that finds `entries`, and returns the result of `finish_scan`."""

@@ -6,12 +6,15 @@ import pytest
 
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.flow import LocalFlow
-from rocinante.agents.conntrack.record_codec import entry_to_record, record_to_entry
-from rocinante.agents.conntrack.record_conversion import (
-    add_base_counters,
+from rocinante.agents.conntrack.record_codec import (
     encode_batches,
     encode_records,
+    entry_to_record,
     get_batch_kind,
+    record_to_entry,
+)
+from rocinante.agents.conntrack.record_conversion import (
+    add_base_counters,
     get_counters,
     has_same_forwarding,
     inherit_extension_fields,
@@ -74,7 +77,8 @@ def test_flows_are_batched_by_ip_version_and_record_layout() -> None:
         entry("192.0.2.9:1 > 203.0.113.9:1"),
     ]
     flows = [LocalFlow(*entry_to_record(item, NOW, 0), 0) for item in sources]
-    batches = {batch[5]: (group, decode_batch(batch)) for group, batch in encode_batches(flows)}
+    records = [(flow, flow.key, flow.value) for flow in flows]
+    batches = {batch[5]: (group, decode_batch(batch)) for group, batch in encode_batches(records)}
     assert {kind: [flows.index(flow) for flow in group] for kind, (group, _) in batches.items()} == {
         1: [0, 3],
         2: [1],

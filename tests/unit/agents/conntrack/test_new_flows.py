@@ -183,7 +183,7 @@ def test_event_after_a_cut_starts_a_new_flow_unless_it_is_an_update(connection, 
 @pytest.mark.parametrize(("scanned_ms", "created_ms"), [(NOW - 9, NOW - 8), (NOW, NOW)])
 def test_scanned_successor_of_a_cut_connection_is_newer_than_the_cut_and_the_last_scan(scanned_ms, created_ms):
     gateway = create_gateway()
-    gateway.local_flows.table.last_full_scan_ms = scanned_ms
+    gateway.local_flows.table.last_dump_ms = scanned_ms
     gateway.receive_value(*make_cut(TCP, NOW - 9, NOW - 9))
     gateway.scan(USED)
     assert [flow.created_ms for flow in gateway.local_flows.flows()] == [created_ms]

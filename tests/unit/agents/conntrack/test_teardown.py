@@ -91,7 +91,7 @@ def test_restarted_agent_applies_deletion_only_to_older_connections() -> None:
         returned = FakeGateway()
         returned.local_flows = LocalFlows(ReplicationScope(), second.remote_flows)
         returned.local_flows.table.now_ms = NOW + 5_000
-        returned.local_flows.table.last_full_scan_ms = known_ms
+        returned.local_flows.table.last_dump_ms = known_ms
         returned.scan(entry())
         assert len(returned.local_flows.removals.entries_to_delete) == deleted
 

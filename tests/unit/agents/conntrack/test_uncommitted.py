@@ -11,8 +11,7 @@ from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.installer import FlowInstaller
-from rocinante.agents.conntrack.record_codec import entry_to_record
-from rocinante.agents.conntrack.record_conversion import encode_records, get_batch_kind
+from rocinante.agents.conntrack.record_codec import encode_records, entry_to_record, get_batch_kind
 from rocinante.client import FlowLookupResult
 from rocinante.flows import BatchKind
 from rocinante.flows.extensions import KERNEL_CUT_RETENTION_MS, build_cut_batch, mark_as_cut
@@ -139,6 +138,7 @@ def test_consistency_check_does_not_revive_recently_deleted_flow(started_ms: int
     gateway.local_flows.table.now_ms = started_ms
     gateway.local_flows.on_entry(entry())
     gateway.flush()
+    gateway.scan(entry())
     gateway.local_flows.table.now_ms = NOW + 10_000
 
     def look_up(_keys: Sequence[bytes]) -> Future[FlowLookupResult]:
