@@ -1,8 +1,7 @@
 """What a balancer reports about its ability to take over from the others, and to be replaced by them."""
 
 import zlib
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from rocinante.backends.evacuation.window import TrafficWindow
@@ -39,22 +38,12 @@ class PathFault(NamedTuple):
     """The cause and the remedy for one of them."""
 
 
-@dataclass(frozen=True, slots=True)
-class PathResults(Mapping[str, PathFault]):
-    """Maps a gateway's services to their path faults. A path that has neither a fault nor passed is untested."""
+class PathResults(NamedTuple):
+    """The results of a gateway's probes, by service. A path that has neither a fault nor passed is untested."""
 
     faults: Mapping[str, PathFault] = frozendict()
     passed: Mapping[str, tuple[int, ...]] = frozendict()
     """`Readiness.passed_successors` for each service."""
-
-    def __getitem__(self, service: str) -> PathFault:
-        return self.faults[service]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self.faults)
-
-    def __len__(self) -> int:
-        return len(self.faults)
 
 
 def hash_return_address(address: str) -> int:

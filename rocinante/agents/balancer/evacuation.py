@@ -6,7 +6,6 @@ import socket
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -76,8 +75,10 @@ class EvacuationParticipant:
     async def measure(self, get_plan: Callable[[], Plan | None], on_window: Callable[[], None]) -> None:
         """Runs until it is cancelled. A failure leaves the reports without a new window, which ends the move."""
         while (meter := self._meter) is not None:
-            with suppress(AgentError, DataPlaneError):
+            try:
                 await self._call(meter.stop)  # also that of a process that has ended during a move
+            except (AgentError, DataPlaneError) as error:
+                log.warning("cannot remove the rules that measure the traffic, until the next move: %s", error)
             await self._has_move.wait()
             try:
                 await self._measure_windows(meter, get_plan() or {}, on_window)

@@ -81,7 +81,7 @@ def decide_readiness(serving: Serving, facts: TakeoverFacts, config: ServiceConf
         sync_delay_ms=facts.sync_delay_ms,
         left_out=facts.left_out.get(config.name, LeftOut()),
         has_stale_probes=facts.has_stale_probes,
-        path_fault=facts.paths.get(config.name, PathFault()),
+        path_fault=facts.paths.faults.get(config.name, PathFault()),
         passed_successors=facts.paths.passed.get(config.name, ()),
         has_passed_forward_probe=all(facts.passage.select(version).outcome is Outcome.PASSED for version in versions),
     )

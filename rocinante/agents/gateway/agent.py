@@ -152,7 +152,7 @@ class BalancingGatewayAgent(ConntrackAgent):
         problems.append(NO_ANNOUNCER if self._upkeep.lacks_announcer else "")
         self._problem = next(filter(None, problems), "")
         # Such a fault is not this host's, so it stays healthy.
-        reasons = sorted({fault.reason for fault in self._host.path_faults.values()})
+        reasons = sorted({fault.reason for fault in self._host.paths.faults.values()})
         blocked = (f"another gateway could not continue this one's connections: {reason}" for reason in reasons)
         warnings = [self._plane.return_ports.warning, explain_unused_aliases(self._plane.return_paths)]
         self._host.warning = next(filter(None, (self._table_usage.warning, *warnings)), "")

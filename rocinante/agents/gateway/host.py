@@ -58,7 +58,7 @@ class GatewayHost:
         self.is_vrrp_member = bool(virtual_addresses)
         self._had_bgp_session = self._must_share = self._has_move = False
         self.passage = PASSED
-        self.path_faults = PathResults()
+        self.paths = PathResults()
         self.probe_rounds = 0
         """The rounds of probes since the current move began."""
         self.path_problem = ""
@@ -150,7 +150,7 @@ class GatewayHost:
             self._zone,
             self._gateway.sync_delay_ms,
             self._rules.left_out,
-            self.path_faults,
+            self.paths,
             has_stale_probes=bool(self._rules.return_paths.others) and self.probe_rounds < MOVE_PROBE_ROUNDS,
             passage=self.passage,
             warning=self.warning,

@@ -99,7 +99,7 @@ class GatewayUpkeep:
         findings = [(finding, finding.families) for finding in (host.passage, check.finding)]
         facts = (
             (findings, self._plane.return_paths, check.has_just_failed, check.bgp),
-            (host.has_vrrp_daemon, host.down_interface, host.has_stale_routes, host.path_faults, host.lagging_links),
+            (host.has_vrrp_daemon, host.down_interface, host.has_stale_routes, host.paths, host.lagging_links),
         )
         if facts != self._facts:
             self._facts = facts
@@ -123,7 +123,7 @@ class GatewayUpkeep:
         is_moving = self._host.take_move_notice()
         paths = self._plane.return_paths.without_aliases()
         self._wan_probe.run_round(tested, paths, self._plane.carried_counts, now_s, is_urgent=is_moving)
-        self._host.path_faults = self._wan_probe.faults
+        self._host.paths = self._wan_probe.results
         self._host.probe_rounds = self._host.probe_rounds + 1 if is_moving else 0
 
     def _check_announced_routes(self) -> None:

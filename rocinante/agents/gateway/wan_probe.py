@@ -97,7 +97,7 @@ class WanProbe:
         self._failures: dict[tuple[int, Target], _Failures] = {}
         self._passed_s: dict[tuple[int, Target], float] = {}
         """The last notice of a probe that got its response. Both are by the successor's hash."""
-        self.faults = PathResults()
+        self.results = PathResults()
         """Any thread may read it."""
 
     def run_round(
@@ -114,7 +114,7 @@ class WanProbe:
         if self._sent:
             self._finish_probes(paths, is_timely=now_s - self._started_s <= _NOTICE_DELAY_S_MAX)
         if not (plan and paths.others):
-            self.faults = PathResults()
+            self.results = PathResults()
         elif is_urgent or now_s - self._started_s >= constants.WAN_PROBE_INTERVAL_S:
             self._started_s = now_s
             own = {len(address): address for address in paths.own}
@@ -125,7 +125,7 @@ class WanProbe:
                 if len(backend.address) in own
             }
             self._judge_notices(datagrams, own, now_s)
-            self.faults = self._collect_results(plan, paths, carried)
+            self.results = self._collect_results(plan, paths, carried)
             cycle = next(self._cycles)
             self._send_probes(datagrams, paths, cycle)
             self._send_source_tests(plan, paths, cycle)

@@ -79,7 +79,7 @@ class Network:
             self._find_site(packet.destination).record("sources4", key)
 
     def list_passed(self, service="db"):
-        return self.owner.probe.faults.passed.get(service, ())
+        return self.owner.probe.results.passed.get(service, ())
 
     def filter_foreign_sources(self):
         self.successor.path = lambda packet: None if packet.source == OWNER else packet
@@ -92,7 +92,7 @@ class Network:
             for site in self.owner, self.successor:
                 if site.is_running:
                     site.probe.run_round(site.plan, site.paths, site.carried, self.now_s, is_urgent=is_urgent)
-                reasons.update(fault.reason for fault in site.probe.faults.values())
+                reasons.update(fault.reason for fault in site.probe.results.faults.values())
         return reasons
 
 
@@ -112,9 +112,9 @@ def test_filter_of_foreign_sources_is_named_until_its_repair(network):
     network.filter_foreign_sources()
     (reason,) = network.run(17)
     assert reason.startswith("its packets from 10.255.1.1 do not reach 10.1.0.21: let the routers")
-    assert network.owner.probe.faults["db"].successors == (SUCCESSOR_HASH,)
+    assert network.owner.probe.results.faults["db"].successors == (SUCCESSOR_HASH,)
     assert not network.list_passed()
-    assert not network.successor.probe.faults
+    assert not network.successor.probe.results.faults
     network.successor.path = lambda packet: packet
     network.run(8)
     assert not network.run(30)
@@ -126,7 +126,7 @@ def test_translation_is_named_for_the_services_of_its_protocol(network, protocol
     network.successor.path = lambda packet: packet._replace(source=NAT) if packet.protocol == protocol else packet
     (reason,) = network.run(8)
     assert "translates their source 10.255.1.1 to 10.9.9.2" in reason
-    assert list(network.owner.probe.faults) == [service]
+    assert list(network.owner.probe.results.faults) == [service]
     assert not network.list_passed(service)
     network.successor.path = lambda packet: packet
     network.run(8)
@@ -145,7 +145,7 @@ def test_udp_backend_is_probed_with_the_datagram_of_its_check(network):
     network.responds = lambda packet: packet.protocol == IPPROTO_UDP and packet.payload == b"ping"
     network.filter_foreign_sources()
     network.run(30)
-    assert list(network.owner.probe.faults) == ["dns"]
+    assert list(network.owner.probe.results.faults) == ["dns"]
 
 
 @pytest.mark.parametrize(
@@ -182,9 +182,9 @@ def test_two_of_three_lost_probes_are_no_fault(network):
 def test_path_is_untested_until_its_probes_arrive_and_after_they_stop(network):
     network.run(1)
     assert not network.list_passed()
-    untested = network.owner.probe.faults
+    untested = network.owner.probe.results
     network.run(4)
-    assert network.owner.probe.faults != untested  # the upkeep reports only a change
+    assert network.owner.probe.results != untested  # the upkeep reports only a change
     assert network.list_passed() == (SUCCESSOR_HASH,)
     network.successor.path = lambda packet: None if packet.destination == BACKEND else packet
     assert not network.run(30)
@@ -232,7 +232,7 @@ def test_fault_ends_when_its_successor_is_silent(network):
     assert network.run(20)
     network.successor.is_running = False
     network.run(30)
-    assert not network.owner.probe.faults
+    assert not network.owner.probe.results.faults
 
 
 def test_fault_needs_a_backend_that_the_owner_uses(network):
