@@ -30,9 +30,12 @@ _DELIVERY_S: Final = 0.7
 """Time in which a gateway normally acts on a changed record."""
 _UNDO_S: Final = 3.0
 """Time in which the traffic is normally back on its old path."""
-_RECOVERY_S: Final = 30.0
-"""Time that the traffic gets to resume after a failed move. If keepalived takes its 10 s to give a director the
-addresses back, TCP's next retransmission comes about 26 s after the failure."""
+_RECOVERY_S: Final = 45.0
+"""Time that the traffic gets to resume after a failed move. TCP doubles its pauses, so a retransmission can follow the
+end of an outage by as much as that has lasted: up to 20 s until the verdict, and 10 s in which keepalived gives a
+director the addresses back."""
+_STEP_BACK_S: Final = 15.0
+"""Time that the connections get to resume before a return is tried again."""
 
 type _Steps[T] = Generator[None, None, T]
 """Continues with each step."""
@@ -233,7 +236,7 @@ class MoveRun:
         self._begin(MovePhase.WITHDRAWING, "the connections have fallen silent: trying the return again")
         self._release(self._held)
         aftermath = Aftermath(self._measured, failure, self._now_s)
-        while self._elapsed_s < _RECOVERY_S / 2 and not aftermath.is_over:
+        while self._elapsed_s < _STEP_BACK_S and not aftermath.is_over:
             yield from self._await_reports()
         due_s = self._now_s + BASELINE_S
         while self._now_s < due_s:

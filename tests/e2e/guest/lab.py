@@ -43,9 +43,6 @@ _PROGRAM_DIRECTORIES: Final = sorted({_ROOT, *_PREFIXES, *(prefix.resolve() for 
 """What the agent's user must be able to read. Any of them, or a symbolic link to it, can be in a home directory."""
 _COMMAND_TIMEOUT_S: Final = 300.0
 _REQUEST_INTERVAL_S: Final = 0.5
-_RTO_MS_MIN: Final = 350
-"""Makes a client retransmit about 25 s after a failure, which a move waits for (`_RECOVERY_S` in evacuation/run.py).
-With the default and the guest's round trips, it can do so just before a slow undo ends, and next after nearly 40 s."""
 _PAUSE_S_MAX: Final = 60.0
 """Time for which a busy client waits for a response."""
 _GIL_SWITCH_INTERVAL_S: Final = 0.1
@@ -206,7 +203,6 @@ class Lab:
         # Responses of direct routing and tunnels bypass the directors.
         self._client.run_ip_batch("link add direct up type bridge", "address add 10.3.0.2/24 dev direct")
         self._client.run_ip_batch(*(f"address add {address}/24 dev eth0" for address in OTHER_CLIENTS))
-        self._client.run_ip_batch(f"route add {VIP} dev eth0 rto_min {_RTO_MS_MIN}ms")
         for number in (1, 2):
             self._add_server(number)
 

@@ -525,6 +525,15 @@ class TestDirectors:
         assert (move.outcome, move.has_interrupted) == (MoveOutcome.UNDONE, True)
         assert move.message.endswith("dc1 is not evacuated")
 
+    def test_undone_move_waits_for_a_late_retransmission(self, sites):
+        run = sites.begin("evacuate", "dc1", force=True)
+        sites.advance_until(lambda: sites.evacuated)
+        connections, sites.connections = sites.connections, 0
+        sites.advance_until(lambda: not sites.evacuated)
+        sites.advance(38)
+        sites.connections = connections
+        assert sites.finish(run).message.endswith("dc1 is not evacuated")
+
     @pytest.mark.parametrize(("connections", "is_forced"), [(0, True), (3, False)])
     def test_missing_packets_are_only_not_verified(self, sites, connections, is_forced):
         run = sites.begin("evacuate", "dc1", force=is_forced)
