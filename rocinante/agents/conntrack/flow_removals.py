@@ -18,7 +18,12 @@ The other gateways let their entries of an ended record expire (orphans.py), and
 
 from collections.abc import Callable, Iterable
 
-from rocinante.agents.conntrack.constants import CLOCK_TOLERANCE_MS, ENDED_FLOWS_MAX, UNACKNOWLEDGED_TIMEOUT_S
+from rocinante.agents.conntrack.constants import (
+    CLOCK_TOLERANCE_MS,
+    ENDED_FLOWS_MAX,
+    RENEWAL_INTERVAL_S_MAX,
+    UNACKNOWLEDGED_TIMEOUT_S,
+)
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, LocalFlow
 from rocinante.agents.conntrack.flow_table import FlowTable
@@ -31,6 +36,7 @@ from rocinante.agents.conntrack.record_conversion import (
     NO_COUNTS,
     STICKY_FLAGS_OFFSET,
     add_base_counters,
+    get_counters,
     has_same_nat,
     inherit_omitted_fields,
     replace_counters,
@@ -249,10 +255,19 @@ class FlowRemovals:
             self._queue.add_end_record(flow, replace_counters(value, NO_COUNTS))
 
     def handle_unattended_close(self, key: bytes, value: bytes, age_s: float) -> None:
-        """Handles a missing flow whose FIN or RST has passed while no agent was running. A later record may belong to
-        a new connection with the same tuple."""
-        if times_ms(value)[1] <= self._table.now_ms - 1000 * age_s + CLOCK_TOLERANCE_MS:
+        """Handles a missing flow whose FIN or RST has passed while no agent was running. A record of a later packet may
+        belong to a new connection with the same tuple."""
+        if self._date_last_packet_ms(value) <= self._table.now_ms - 1000 * age_s + CLOCK_TOLERANCE_MS:
             self._queue.add_end_record(LocalFlow(key, value, self._table.scan_number), with_state(value, CLOSE))
+
+    def _date_last_packet_ms(self, value: bytes) -> int:
+        """Returns the latest time of the last packet that a TCP record reports. A renewal follows its packet by up to
+        a minute, which its deadline shows. A longer distance would mean that its gateway has other timeouts."""
+        deadline_ms, updated_ms = times_ms(value)
+        timeout_ms = 1000 * self._table.default_timeouts_s[ESTABLISHED_TIMEOUT_INDEX]
+        delay_ms = updated_ms - (deadline_ms - self._table.grace_ms - timeout_ms)
+        is_renewal = value[STATE_OFFSET] == ESTABLISHED and get_counters(value) != NO_COUNTS
+        return updated_ms - delay_ms if is_renewal and 0 < delay_ms <= 2_000 * RENEWAL_INTERVAL_S_MAX else updated_ms
 
     def finish_scan(self, missing: Iterable[LocalFlow]) -> int:
         """Removes the flows that a scan did not find. Returns the number of those that may still be alive."""

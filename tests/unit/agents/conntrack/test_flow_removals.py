@@ -418,3 +418,16 @@ def test_routed_pair_restores_a_deleted_copy(role, port):
     removals.has_services = True
     gateway.local_flows.on_destroy(TCP, port)
     assert (get_outcome(gateway), removals.keys_to_restore) == ("retained", [flow.key])
+
+
+@pytest.mark.parametrize(
+    ("packet_age_s", "packets", "is_ended"),
+    [(25, 9, True), (10, 9, False), (25, 0, False), (86_400, 9, False)],
+    ids=["earlier packet", "later packet", "first record", "shorter timeout"],
+)
+def test_unattended_close_ends_a_later_renewal_of_earlier_packets(packet_age_s, packets, is_ended):
+    gateway = create_gateway()
+    key, value = make_record(TCP._replace(timeout_s=432_000 - packet_age_s, packets_original=packets))
+    gateway.receive_value(key, value)
+    gateway.local_flows.removals.handle_unattended_close(key, value, 24)
+    assert gateway.local_flows.queue.is_end_pending(key) is is_ended
