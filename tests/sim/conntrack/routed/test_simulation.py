@@ -16,7 +16,7 @@ REGRESSION_SEEDS = (
     *(21581, 30118, 40431, 40547, 40897, 72680),
 )
 """Seeds that have detected a bug."""
-EVACUATION_SEEDS = (*range(1, 13), 19, 20, 100065, 100073, 100143, 200164)
+EVACUATION_SEEDS = (*range(1, 13), 19, 20, 28, 100065, 100073, 100143, 200164)
 
 
 def test_routed_simulation_keeps_invariants_for_fixed_seeds() -> None:
