@@ -59,7 +59,7 @@ def list_shared_return_addresses(service: ServiceIndex) -> tuple[str, ...]:
 
 def allows_return_prefixes(service: ServiceIndex) -> bool:
     """Returns whether the service has routed gateways, and each would continue all flows of a prefix. One of 0.11 knows
-    only the first address, and its reports would have no room for the others."""
+    only the first address, and its reports would have no capacity for the others."""
     reports = (balancer.report for balancer in service.balancers.values() if not balancer.is_absent)
     return {report.knows_return_prefixes for report in reports if report.return_addresses} == {True}
 

@@ -170,7 +170,7 @@ def print_start(case: Case, deployment: Deployment) -> None:
 
 
 def list_values(result: Result) -> list[float]:
-    """Returns the figures by which the systems are compared."""
+    """Returns the results by which the systems are compared."""
     match result:
         case SteadyResult():
             return result.cpu_us

@@ -18,7 +18,7 @@ _BUCKETS_MAX: Final = 1 << 20
 
 @contextmanager
 def enlarge_table(rate: float, time_wait_s: float) -> Iterator[None]:
-    """Makes room for `rate` new flows per second, and restores the host's settings afterwards."""
+    """Sizes the table for `rate` new flows per second, and restores the host's settings afterwards."""
     entries = math.ceil(min(rate, _RATE_MAX) * (time_wait_s + _LINGER_S))
     with ExitStack() as stack:
         for name, value in (("buckets", min(entries // _ENTRIES_PER_BUCKET, _BUCKETS_MAX)), ("max", entries)):

@@ -60,7 +60,7 @@ class ConntrackMetrics(AgentMetrics):
         float, Gauge("Fraction of the usable ports that the fullest return address has in use for one backend")
     ] = 0.0
     warning: str = ""
-    """The limit that the gateway is about to reach, or "". It stays healthy meanwhile."""
+    """The limit that the gateway is about to reach, or "". It stays healthy until then."""
 
     @property
     def rate_counters(self) -> tuple[int, ...]:

@@ -44,7 +44,7 @@ UDP_RESPONSE_REPORT_S: Final = 10.0
 LINK_LAG_MS_MAX: Final = 5_000
 """Lag of a link beyond which the gateway does not count as synchronized."""
 UNLINKED_QUERY_INTERVAL_S: Final = 5.0
-"""Interval at which a gateway asks for the links of a datacenter that has none. It also asks before each reset."""
+"""Interval at which a gateway queries the links of a datacenter that has none. It also does so before each reset."""
 UPKEEP_INTERVAL_S: Final = 1.0
 UPKEEP_TIMEOUT_S: Final = 1.0
 """The pause between the rounds of upkeep.py, and the time limit of each of its requests and tests."""

@@ -59,7 +59,7 @@ def split_prefixes(own: Iterable[bytes]) -> list[Prefix]:
 
 
 def describe_own_addresses(own: Iterable[bytes]) -> tuple[str, ...]:
-    """Returns each prefix and its first address for the reports, which have no room for the aliases."""
+    """Returns each prefix and its first address for the reports, which have no capacity for the aliases."""
     prefixes = split_prefixes(own)
     return tuple(sorted({format_prefix(item) for prefix in prefixes for item in (prefix, prefix[:1])}))
 

@@ -1,7 +1,7 @@
 """Tests whether the backends' responses to the return address reach this gateway.
 
 Health checks come from the host's own address, so they pass without that route. A test contacts a backend from both
-addresses. It fails if only the host's own gets a response, and so says nothing about a backend that is down.
+addresses. It fails if only the host's own gets a response, and so shows nothing about a backend that is down.
 
 The first address of a prefix decides whether the gateway serves. Each round also tests one alias at one backend. A
 fault there is only reported, because the flows of the other addresses work."""

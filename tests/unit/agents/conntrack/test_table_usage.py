@@ -6,7 +6,7 @@ from rocinante.agents.conntrack.metrics import ConntrackMetrics
 from rocinante.agents.conntrack.table_usage import TableUsage, TableUsageMonitor
 
 
-def test_nearly_full_table_is_logged_once_until_it_has_room_again():
+def test_nearly_full_table_is_logged_once_until_it_has_free_entries_again():
     steps = [(790, False), (800, True), (750, True), (1000, True), (690, False), (790, False)]
     usages, lines = iter(TableUsage(entries, 1000) for entries, _ in steps), []
     monitor = TableUsageMonitor(usages.__next__, lines.append)

@@ -140,7 +140,7 @@ def test_routed_gateway_has_no_authority_while_its_service_is_withdrawn(tmp_path
         assert gateway.replication.is_withdrawn != gets_responses
 
 
-def test_gateway_without_links_asks_for_them_rarely_but_before_a_reset(tmp_path):
+def test_gateway_without_links_queries_them_rarely_but_before_a_reset(tmp_path):
     host = Gateway(tmp_path)
     host.segments = [SEGMENT]
     host.list_links = mock.Mock(return_value=[])
