@@ -401,10 +401,16 @@ class FlowInstaller:
                 if (flow := self._local_flows.get(key)) and self._copies.defend_nat(flow, existing, value):
                     return False
             local_flow = self._local_flows.get(existing_key)
-            if existing_key != key and local_flow is not None and self._is_forwarding(local_flow):
+            if existing_key != key and local_flow is not None and self._holds_port(local_flow, existing):
                 return False
         # An uncommitted record may arrive late, when the entry already belongs to a newer connection.
         return self._remote_flows.get_committed(key) is not None
+
+    def _holds_port(self, flow: LocalFlow, entry: ConntrackEntry) -> bool:
+        """Returns whether an entry keeps its translation against another connection. One that has ended does not: it
+        can outlast the entry at the gateway that chose its port, which then uses that port again."""
+        has_ended = entry.tcp_state in CLOSED_STATES or flow.written_ms == ENDED_REMOTELY
+        return not has_ended and self._is_forwarding(flow)
 
     def _conflicts_with_local_only(self, entry: ConntrackEntry) -> bool:
         """Returns whether a connection that is not replicated, such as one of this host's own, uses one of the entry's

@@ -117,7 +117,7 @@ def test_firewall_that_resets_the_clients_is_not_verified_although_they_reconnec
     assert not move["has_succeeded"]
     # A gateway sees a reset only if a response was on its way.
     counts = re.findall(r"(\d+) (?:reset|still)", move["message"].partition("Interrupted connections")[2])
-    assert sum(map(int, counts)) == application.counts["lost"] > 0
+    assert sum(map(int, counts)) == application.counts["lost"] > 0, application.errors
     assert move["broken_connections"] == application.counts["lost"] or not move["has_interrupted"]
     assert "; verified" not in read_result(lab)["result"]
 

@@ -10,8 +10,9 @@ import pytest
 from rocinante.agents.conntrack import installer
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.flow import ENDED_REMOTELY
 from rocinante.agents.conntrack.installer import FlowInstaller
-from rocinante.agents.conntrack.layout import NO_STATE
+from rocinante.agents.conntrack.layout import CLOSE, NO_STATE, TIME_WAIT
 from rocinante.agents.conntrack.record_codec import entry_to_record
 from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import unpack_record
@@ -89,6 +90,19 @@ def test_conflicting_entry_is_replaced_only_if_stale() -> None:
     first, _ = gateways_after_failback()
     first.local_flows.on_entry(existing)
     assert run_takeover(first, FakeKernel(existing)) == [("set_liberal", 1), ("set_liberal", 3), ("create", 2)]
+
+
+@pytest.mark.parametrize("end", ["time wait", "reset", "elsewhere"])
+def test_ended_connection_gives_up_its_translated_port(end) -> None:
+    existing = entry("192.0.2.3:2 > 203.0.113.9:443")
+    first, _ = gateways_after_failback()
+    flow = first.add_original(existing)
+    if end == "elsewhere":
+        flow.written_ms = ENDED_REMOTELY
+    else:
+        existing = existing._replace(tcp_state=TIME_WAIT if end == "time wait" else CLOSE)
+        first.local_flows.on_entry(existing)
+    assert run_takeover(first, FakeKernel(existing))[-2:] == [("create", 2), ("replace", 2)]
 
 
 def test_takeover_updates_half_open_entry_established_on_other_gateway() -> None:
