@@ -155,7 +155,7 @@ simulate: setup-dev ## Run the deterministic simulations (SEEDS=500)
 	nice $(PY) -m tests.sim.affinity.balancers --seeds $(SEEDS)
 	nice $(PY) -m tests.sim.cluster --seeds $(SEEDS) $(ARGS)
 
-regression-seeds: setup-dev ## Run the simulators with the seeds that once failed
+regression-seeds: setup-dev ## Run the simulators with the seeds that once failed, and their longer tables
 	nice $(PY) -m pytest -p no:cacheprovider -n 2 -m extended tests/sim $(ARGS)
 
 simulate-coverage: setup-dev ## Report the coverage of the Raft core in the simulation (SEEDS=500)

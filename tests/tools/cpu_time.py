@@ -16,7 +16,8 @@ import pytest
 
 FILES_SHOWN: Final = 15
 BUDGET_S: Final = 1400
-"""CPU seconds for the tests of `.ci/run`. They use 900 to 1,250, depending on the speed of a shared machine."""
+"""CPU seconds for the tests of `.ci/run`. A busy shared machine needs up to 1.7 times as many as a quiet one, so keep
+them below 820 on the latter."""
 
 
 def read_cpu_s() -> float:

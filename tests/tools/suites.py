@@ -34,7 +34,7 @@ PUSH: Final = {
     "unit": 'make test ARGS="$measure"',
     "slow-unit": """make test ARGS="-m '(slow or root) and not extended' $measure\"""",
     "simulations": 'make test-all WORKERS=2 ARGS="tests/sim tests/mutation $measure"',
-    "scenarios": f'{_PREPARE} && make test-all WORKERS=4 ARGS="{_SCENARIO_PATHS} --durations=10 $measure"',
+    "scenarios": f'{_PREPARE} && make test-all WORKERS=3 ARGS="{_SCENARIO_PATHS} --durations=10 $measure"',
     "molecule-smoke": "make molecule SCENARIO=smoke",
     "manual": "make docs",
     "ansible-lint": "make collection-lint",
@@ -54,7 +54,7 @@ GATE: Final = {
     "harness-types": Suite("make harness-types", "the names that the optional suites use still exist"),
     "core-faults": Suite(f"make faults ARGS='--seed {{seed}} {_FAULT_ARGUMENTS}'", "consistency under faults"),
     "simulate": Suite("make simulate SEEDS={seed}-{last_seed}", "every simulator, with new seeds"),
-    "regression-seeds": Suite("make regression-seeds", "every simulator, with the seeds that once failed"),
+    "regression-seeds": Suite("make regression-seeds", "the fixed seeds and situations that CI leaves out"),
     "mutants": Suite("make all-mutants", "the tests detect every injected bug"),
     "logins": Suite("make logins", "real logins through faults and a deployment"),
     "proxy-guarantees": Suite(

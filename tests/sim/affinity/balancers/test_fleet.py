@@ -2,16 +2,16 @@
 
 import pytest
 
+from tests.sim.affinity.balancers.cases import pair_with_kinds
 from tests.sim.affinity.balancers.changes import CHANGES, Change
-from tests.sim.affinity.balancers.hosts import KINDS, SERVICES
+from tests.sim.affinity.balancers.hosts import SERVICES
 from tests.sim.affinity.balancers.lab import Lab
 from tests.sim.affinity.balancers.scenario import run
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize(("change", "kind"), pair_with_kinds(CHANGES))
 def test_drain_survives_a_change(change, kind):
     async def script(lab):
         await lab.add_host("python")

@@ -6,10 +6,10 @@ from typing import NamedTuple
 import pytest
 
 from tests.sim.affinity.backends.servers import Condition
-from tests.sim.affinity.balancers.hosts import KINDS
+from tests.sim.affinity.balancers.cases import pair_with_kinds
 from tests.sim.affinity.balancers.lab import Lab
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("kind", KINDS)]
+pytestmark = pytest.mark.slow
 
 NAMES = "ABC"
 
@@ -77,7 +77,7 @@ async def add_hosts(lab, kind, observers=0, **settings):
     return host
 
 
-@pytest.mark.parametrize("name", SITUATIONS)
+@pytest.mark.parametrize(("name", "kind"), pair_with_kinds(SITUATIONS))
 def test_users_get_the_expected_servers(name, kind):
     row = SITUATIONS[name]
 
@@ -103,10 +103,13 @@ def test_users_get_the_expected_servers(name, kind):
     Lab(1, script).run()
 
 
-@pytest.mark.parametrize(
-    ("condition", "wait_s"), [(Condition.UNHEALTHY, 70), (Condition.REFUSING, 35), (Condition.UNREACHABLE, 25)]
-)
-def test_connection_to_a_failed_server_blocks_its_drain_until_the_host_is_gone(condition, wait_s, kind):
+DRAIN_WAITS_S = {Condition.UNHEALTHY: 70, Condition.REFUSING: 35, Condition.UNREACHABLE: 25}
+
+
+@pytest.mark.parametrize(("condition", "kind"), pair_with_kinds(DRAIN_WAITS_S))
+def test_connection_to_a_failed_server_blocks_its_drain_until_the_host_is_gone(condition, kind):
+    wait_s = DRAIN_WAITS_S[condition]
+
     async def script(lab):
         host = await add_hosts(lab, kind)
         server = lab.servers[0]

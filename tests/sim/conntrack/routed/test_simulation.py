@@ -16,7 +16,9 @@ REGRESSION_SEEDS = (
     *(21581, 30118, 40431, 40547, 40897, 72680),
 )
 """Seeds that have detected a bug."""
-EVACUATION_SEEDS = (*range(1, 13), 19, 20, 28, 100065, 100073, 100143, 200164)
+EVACUATION_SEEDS = (6, 3, 7, 9, 20, 28)
+"""Together they have every outcome."""
+FURTHER_EVACUATION_SEEDS = (1, 2, 4, 5, 8, 10, 11, 12, 19, 100065, 100073, 100143, 200164)
 
 
 def test_routed_simulation_keeps_invariants_for_fixed_seeds() -> None:
@@ -35,4 +37,10 @@ def test_evacuations_keep_invariants_and_have_every_outcome() -> None:
 @pytest.mark.extended
 def test_routed_simulation_keeps_invariants_for_regression_seeds() -> None:
     total = run_seeds(run, REGRESSION_SEEDS)
+    assert not total.failures, "\n\n".join(total.failures.values())
+
+
+@pytest.mark.extended
+def test_evacuations_keep_invariants_for_further_seeds() -> None:
+    total = run_seeds(evacuation.run, FURTHER_EVACUATION_SEEDS)
     assert not total.failures, "\n\n".join(total.failures.values())
