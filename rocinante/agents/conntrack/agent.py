@@ -105,9 +105,8 @@ class ConntrackAgent(Agent[ClientFlowCluster]):
 
     async def run_iteration(self) -> bool:
         assert self._sources is not None
-        pause_s = self.gateway.event_pause_s
-        self._sources.set_muted(self.gateway.event_source, is_muted=pause_s > 0)
-        await self._sources.read(min(self.gateway.get_poll_timeout_s(), pause_s or inf))
+        self._sources.mute(self.gateway.list_waiting_sources())
+        await self._sources.read(min(self.gateway.get_poll_timeout_s(), self.gateway.event_pause_s or inf))
         self.gateway.run_due_work()
         self._table_usage.check(time.monotonic())
         return True

@@ -176,14 +176,16 @@ class Gateway:
         self._was_active_at_start = self._roles.is_active
         self._sharing.update_delay(self._monotonic())
 
-    @property
-    def event_source(self) -> Pollable:
-        return self._events
+    def list_waiting_sources(self) -> list[Pollable]:
+        """Returns the sources for which the caller need not wake up during `event_pause_s`, but which it must read in
+        each iteration. The watch of a sole forwarder delivers little more than its own writes."""
+        if not self.event_pause_s:
+            return []
+        return [self._events, self._cluster.watcher] if self._traffic.role.is_sole_forwarder else [self._events]
 
     @property
     def event_pause_s(self) -> float:
-        """The time for which events may wait. If it is not 0, the caller need not wake up for `event_source`, but must
-        read it first in each iteration."""
+        """The time for which events may wait."""
         return 0.0 if self._roles.has_event_backlog else self._sharing.event_pause_s
 
     @property

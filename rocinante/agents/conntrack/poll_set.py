@@ -23,15 +23,14 @@ class PollSet:
         self._wakeup = asyncio.Event()
         self._loop.add_reader(self._epoll.fileno(), self._wakeup.set)
 
-    def set_muted(self, source: Pollable, *, is_muted: bool) -> None:
-        """A muted source does not end a wait, and is read after each."""
-        descriptor = source.fileno()
-        if is_muted and descriptor not in self._muted:
-            self._muted.add(descriptor)
+    def mute(self, sources: Iterable[Pollable]) -> None:
+        """Mutes these sources, and no others. A muted source does not end a wait, and is read after each."""
+        muted = {source.fileno() for source in sources}
+        for descriptor in muted - self._muted:
             self._epoll.unregister(descriptor)
-        elif not is_muted and descriptor in self._muted:
-            self._muted.remove(descriptor)
+        for descriptor in self._muted - muted:
             self._epoll.register(descriptor, select.EPOLLIN)
+        self._muted = muted
 
     async def read(self, timeout_s: float) -> None:
         """Waits for input or the timeout, and runs the callbacks in the order of their sources."""

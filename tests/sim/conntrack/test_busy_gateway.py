@@ -242,6 +242,9 @@ def test_events_wait_only_under_load_and_where_responses_return():
             pair.open()
         pair.wait(0.05)
     assert 0.01 < gateway.event_pause_s <= constants.EVENT_PAUSE_S_MAX
+    events, _, _, watch = (source for source, _ in gateway.get_poll_sources())
+    assert gateway.list_waiting_sources() == [events, watch]
+    assert pair.standby.agent.gateway.list_waiting_sources() == []
     batches = get_metrics(pair.active).batches
     for _ in range(20):
         pair.open()
@@ -249,7 +252,7 @@ def test_events_wait_only_under_load_and_where_responses_return():
     assert get_metrics(pair.active).batches - batches < 10
     pair.active.set_addresses(False, [INSIDE_VIP])
     pair.wait(0.01)
-    assert gateway.event_pause_s == 0
+    assert (gateway.event_pause_s, gateway.list_waiting_sources()) == (0, [])
 
 
 def send_syn(pair):

@@ -42,7 +42,7 @@ def test_muted_source_is_read_first_whenever_another_one_is():
         with closing(PollSet([(first, lambda: order.append(1)), (second, lambda: order.append(2))])) as sources:
             first.send(b"for the second")
             for is_muted in (True, False):
-                sources.set_muted(first, is_muted=is_muted)
+                sources.mute([first] * is_muted)
                 await sources.read(TIMEOUT_S)
 
     first, second = socket.socketpair()
