@@ -4,6 +4,7 @@ from typing import Final
 
 from tests.mutation.mutant import Mutant
 from tests.mutation.mutants_elections import ELECTIONS
+from tests.mutation.mutants_gateway_load import GATEWAY_LOAD
 from tests.mutation.mutants_gateways import GATEWAYS
 from tests.mutation.mutants_leader import MEMBERSHIP, READS_AND_TRANSFER
 from tests.mutation.mutants_link_decisions import LINK_DECISIONS
@@ -21,5 +22,6 @@ MUTANTS: Final[dict[str, Mutant]] = {
         *(*ELECTIONS, *REPLICATION, *SNAPSHOTS, *MEMBERSHIP, *READS_AND_TRANSFER, *NODE),
         *(*LINKS, *LINK_STREAMS, *LINK_FLOWS, *LINK_DECISIONS, *LINK_KEYS, *LINK_RESERVES),
         *GATEWAYS,
+        *GATEWAY_LOAD,
     )
 }

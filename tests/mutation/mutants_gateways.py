@@ -8,7 +8,7 @@ _MOVES: Final = "backends/evacuation"
 _MOVE_TESTS: Final = "tests/unit/backends/evacuation"
 
 
-def _define(topic: str, file: str, tests: str, *rules: tuple[str, str, str, str]) -> list[Mutant]:
+def define_mutants(topic: str, file: str, tests: str, *rules: tuple[str, str, str, str]) -> list[Mutant]:
     """Each rule has the mutant's name, the old and the new text, and the test without its prefix."""
     mutants = (
         mutant(f"gateway {topic}: {name}", "found here", (file, old, new), script=f"{tests}::test_{test}")
@@ -18,7 +18,7 @@ def _define(topic: str, file: str, tests: str, *rules: tuple[str, str, str, str]
 
 
 _VERDICT: Final = (
-    *_define(
+    *define_mutants(
         *("verdict", f"{_MOVES}/connection_verdict.py", f"{_MOVE_TESTS}/test_connection_verdict.py"),
         (
             "a later connection counts as continued",
@@ -56,7 +56,7 @@ _VERDICT: Final = (
             "failed_handshakes_are_a_fault",
         ),
     ),
-    *_define(
+    *define_mutants(
         *("verdict", f"{_MOVES}/connections.py", f"{_MOVE_TESTS}/test_connection_verdict.py"),
         (
             "a new connection from the same port continues the old one",
@@ -64,7 +64,7 @@ _VERDICT: Final = (
             "connection_from_the_same_port_is_another_one",
         ),
     ),
-    *_define(
+    *define_mutants(
         *("verdict", f"{_MOVES}/run.py", f"{_MOVE_TESTS}/test_run.py"),
         (
             "silence makes the status unsafe",
@@ -75,7 +75,7 @@ _VERDICT: Final = (
 )
 _HOLD_TEST: Final = "other_datacenter_holds_new_connections_until_an_older_one_has_continued"
 _HOLD: Final = (
-    *_define(
+    *define_mutants(
         *("hold", f"{_MOVES}/run.py", f"{_MOVE_TESTS}/test_run.py"),
         ("no SYN is held", "yield from self._hold_new_connections(phase)", "pass", _HOLD_TEST),
         ("SYNs are held within a datacenter", "if not self._fleet.is_whole_datacenter:", "if False:", _HOLD_TEST),
@@ -84,11 +84,11 @@ _HOLD: Final = (
         ("the hold outlasts the progress", "if finding.has_carried_on)", "if False)", _HOLD_TEST),
         ("the hold ends before the undoing", "self._elapsed_s < _UNDO_S:", "False:", "hold_outlasts_the_undoing"),
     ),
-    *_define(
+    *define_mutants(
         *("hold", f"{_MOVES}/follower.py", f"{_MOVE_TESTS}/test_run.py"),
         ("the source holds SYNs too", "record.held_phase == arriving", "record.held_phase", _HOLD_TEST),
     ),
-    *_define(
+    *define_mutants(
         *("hold", f"{_MOVES}/new_connections.py", f"{_MOVE_TESTS}/test_connection_verdict.py"),
         (
             "a held SYN is a failed handshake",
@@ -98,7 +98,7 @@ _HOLD: Final = (
     ),
 )
 _STATE: Final = (
-    *_define(
+    *define_mutants(
         *("return", f"{_MOVES}/run.py", f"{_MOVE_TESTS}/test_run.py"),
         (
             "a forced return is measured",
@@ -106,7 +106,7 @@ _STATE: Final = (
             "forced_return_takes_effect_without_a_measurement",
         ),
     ),
-    *_define(
+    *define_mutants(
         *("evacuation", f"{_MOVES}/follower.py", f"{_MOVE_TESTS}/test_follower.py"),
         (
             "it ends with its record",
@@ -119,7 +119,7 @@ _STATE: Final = (
             "evacuation_ends_only_with_a_later_return",
         ),
     ),
-    *_define(
+    *define_mutants(
         *("evacuation", f"{_MOVES}/state_copies.py", f"{_MOVE_TESTS}/test_state_copies.py"),
         (
             "a renamed service lacks it",
@@ -133,7 +133,7 @@ _STATE: Final = (
         ),
     ),
 )
-_FORWARD_PROBE: Final = _define(
+_FORWARD_PROBE: Final = define_mutants(
     *("forward probe", "agents/gateway/forward_probe.py", "tests/unit/agents/gateway/test_forward_probe.py"),
     ("one drop is a fault", "self._failed_rounds < _ROUNDS[kind]", "False", "only_consecutive_drops_are_a_fault"),
     ("drops are no fault", "self._failed_rounds < _ROUNDS[kind]", "True", "only_consecutive_drops_are_a_fault"),
@@ -153,7 +153,7 @@ _FORWARD_PROBE: Final = _define(
         "host_passes_only_if_every_kind_can_be_tested",
     ),
 )
-_WAN_PROBE: Final = _define(
+_WAN_PROBE: Final = define_mutants(
     *("WAN probe", "agents/gateway/wan_probe.py", "tests/unit/agents/gateway/test_wan_probe.py"),
     (
         "a filter is no fault",
@@ -197,7 +197,7 @@ _WAN_PROBE: Final = _define(
     ),
 )
 _REPORTS: Final = (
-    *_define(
+    *define_mutants(
         *("status", "agents/balancer/readiness.py", "tests/unit/agents/balancer/test_readiness.py"),
         (
             "an untestable host reports a pass",
@@ -205,7 +205,7 @@ _REPORTS: Final = (
             "forward_probe_is_reported_for_the_families_of_the_service",
         ),
     ),
-    *_define(
+    *define_mutants(
         *("status", "agents/balancer/serving.py", "tests/unit/agents/balancer/test_readiness.py"),
         (
             "an untestable host does not serve",
@@ -213,7 +213,7 @@ _REPORTS: Final = (
             "untestable_gateway_serves_after_its_boot",
         ),
     ),
-    *_define(
+    *define_mutants(
         *("status", "backends/failover_members.py", "tests/unit/backends/test_failover.py"),
         (
             "a blocked path is safe",
@@ -231,7 +231,7 @@ _REPORTS: Final = (
             "wan_path_is_untested_until_every_return_address_has_passed",
         ),
     ),
-    *_define(
+    *define_mutants(
         *("status", f"{_MOVES}/run.py", f"{_MOVE_TESTS}/test_run.py"),
         (
             "a move does not name its untested paths",
@@ -243,7 +243,7 @@ _REPORTS: Final = (
 _IDLE_TESTS: Final = "tests/unit/server/monitoring/test_idle_connections.py"
 _IDLE_TEST: Final = "connections_delay_no_drain_once_all_gateways_have_seen_them_idle_for_the_ttl"
 _DRAIN: Final = (
-    *_define(
+    *define_mutants(
         *("drain", "backends/drains.py", _IDLE_TESTS),
         ("an idle entry delays it", "connections > idle_connections", "connections", _IDLE_TEST),
         ("an entry is idle before the ttl", " and use.idle_s >= use.ttl_s", "", _IDLE_TEST),
@@ -253,7 +253,7 @@ _DRAIN: Final = (
             "idle_connections_count_while_another_count_is_unknown",
         ),
     ),
-    *_define(
+    *define_mutants(
         *("drain", "backends/evidence.py", _IDLE_TESTS),
         ("the longest idle time counts", "idle_s=min(times_s)", "idle_s=max(times_s)", _IDLE_TEST),
     ),

@@ -86,8 +86,9 @@ def test_udp_stream_is_renewed_without_a_dump(pair):
     flow, reads = pair.open(UDP), count_reads(pair.active)
     for _ in range(25):
         pair.wait(10)
+        assert pair.has_copy(flow)
         assert pair.exchange(flow)
-    assert reads.dumps == 0
+    assert (reads.dumps, get_metrics(pair.active).missed) == (0, 0)
     pair.swap_roles()
     assert pair.exchange(flow)
     assert get_metrics(pair.active).installed == 1
