@@ -191,7 +191,7 @@ def _describe_evacuation(move: TrafficMove, now_ms: int) -> str:
 def _build_member(
     balancer: Balancer, own_state: tuple[BalancerState, str], evacuations: Iterable[TrafficMove], now_ms: int
 ) -> Member:
-    """A host that reports is evacuated only if it says so, because it may not have the stored state."""
+    """A host is evacuated only if its last report says so. Without an agent, it keeps its routes and its clients."""
     report = balancer.report
     readiness = report.readiness
     is_kernel = report.kind in _KERNEL_KINDS
@@ -199,7 +199,7 @@ def _build_member(
     stored = tuple(
         item for item in evacuations if is_kernel and names_host(item.place, report.host, balancer.datacenter)
     )
-    if bool(stored) if balancer.is_inactive else readiness.is_evacuated:
+    if readiness.is_evacuated and (stored or not balancer.is_inactive):
         state = BalancerState.EVACUATED
         reason = _describe_evacuation(stored[0], now_ms) if stored else _UNSTORED_EVACUATION
     connections = sessions = None

@@ -55,6 +55,10 @@ class Fleet:
             if all(move.place.lower() == self._place.lower() for move in item.evacuations)
         ]
 
+    def list_absent(self) -> list[str]:
+        """Returns the balancers of the place that cannot follow an evacuation, because their agent does not report."""
+        return sorted({str(item) for item in self.inside if not (item.is_reporting or item.readiness.is_evacuated)})
+
     def list_interrupted(self) -> list[str]:
         """Returns the services whose connections the last judged move of the place has interrupted."""
         moves = ((facts.name, facts.verifications.get(self._place.lower())) for facts in self.services)

@@ -129,6 +129,8 @@ class MoveRun:
             return result
         self._store_state(MoveAction.EVACUATE)
         state = self._fleet.describe_empty() if result.outcome is MoveOutcome.MOVED else f"{place} is evacuated"
+        if absent := self._fleet.list_absent():  # the move was forced
+            state = _describe_unconfirmed(absent)
         return (yield from self._confirm(result, state))
 
     def _drill(self) -> _Steps[_Result]:

@@ -247,8 +247,11 @@ def test_stopped_evacuated_host_raises_no_alert_and_delays_no_drain(sites):
 def test_forced_evacuation_of_a_silent_host_does_not_end_the_wait_for_it(sites):
     sites.cut_off.add(3)
     sites.advance(60)
-    assert sites.move("evacuate", "lb3", force=True).has_succeeded
+    move = sites.move("evacuate", "lb3", force=True)
+    assert move.has_succeeded
+    assert move.message.splitlines()[-1].startswith("lb3 in dc2 has not confirmed the change")
     assert [line for line in sites.get_unconfirmed() if "lb3" in line]
+    assert sites.directory.check_failover(None, ["lb3"]).outcome is FailoverOutcome.UNKNOWN
 
 
 @pytest.mark.parametrize("action", ["evacuate", "return"])
