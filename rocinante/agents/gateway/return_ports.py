@@ -15,6 +15,8 @@ from rocinante.flows import Backend
 
 _IDLE_PAUSE_S: Final = 300.0
 """The time between two counts if the table is too small for a shortage. They only keep the metric current."""
+_CHANGE_SHARE: Final = 0.1
+"""A change of the table by this share of the ports ends that pause."""
 _FAR_PAUSE_S: Final = 60.0
 _NEAR_PAUSE_S: Final = 20.0
 """The same if the fullest address has less or more than half of its ports in use. Flows can shift to one backend or
@@ -41,7 +43,7 @@ class ReturnPortUsage:
         capacity = spread * RETURN_PORTS_USED_MAX
         age_s = now_s - self._counted_s
         if entries < WARNING_SHARE * capacity and not self.warning:
-            return age_s >= _IDLE_PAUSE_S
+            return age_s >= _IDLE_PAUSE_S or abs(entries - self._entries) >= _CHANGE_SHARE * capacity
         estimate = self.share + (entries - self._entries) / capacity
         next_share = inf if self.problem else 1.0 if self.warning else WARNING_SHARE
         return estimate >= next_share or age_s >= (_NEAR_PAUSE_S if self.share >= _NEAR_SHARE else _FAR_PAUSE_S)

@@ -38,8 +38,11 @@ def test_warning_keeps_its_text_while_the_backends_take_turns():
 @pytest.mark.parametrize(
     ("ports", "entries_then", "entries", "spread", "due_s"),
     [
-        (0, 0, 39_000, 1, 300),
-        (0, 0, 600_000, 16, 300),
+        (0, 35_000, 39_000, 1, 300),
+        (0, 530_000, 600_000, 16, 300),
+        (0, 0, 5_000, 1, 0),
+        (5_000, 5_000, 0, 1, 0),
+        (0, 39_000, 40_000, 1, 60),
         (0, 0, 40_000, 1, 0),
         (10_000, 500_000, 520_000, 1, 60),
         (10_000, 500_000, 531_000, 1, 0),
@@ -63,7 +66,7 @@ def test_scan_has_closed_entries_only_if_needed_but_always_finds_the_sources(mon
     plane.apply(PLAN)
     monkeypatch.setattr(data_plane, "read_table_usage", lambda: TableUsage(0, 0))
     plane.count_connections(PLAN)
-    monkeypatch.setattr(data_plane, "read_table_usage", lambda: TableUsage(100_000, 0))
+    monkeypatch.setattr(data_plane, "read_table_usage", lambda: TableUsage(10_000, 0))
     tally = plane.observe_scan()
     assert (tally.closed is not None) == wants_closed
     tally.add([flow(FIRST, reply_destination=OTHER)])
