@@ -32,7 +32,7 @@ class ServiceRules:
         self.kind = kind
         self.return_addresses = return_addresses
         self.used_return_addresses: tuple[str, ...] = ()
-        self.readiness = Readiness(BalancerState.DEGRADED, "the agent is starting")
+        self.readiness = Readiness(BalancerState.UNKNOWN, "the agent is starting")
         self.flow_counts: Mapping[Backend, tuple[int, int]] = {}
         self.idle_times: Mapping[Backend, float] = {}
         self._on_change = on_change

@@ -2,17 +2,19 @@
 
 import pytest
 
+from rocinante.agents.balancer.service_rules import ServiceRules
 from rocinante.backends.evacuation.fleet import Fleet
 from rocinante.backends.evacuation.measurements import Participant, ServiceMeasurement
 from rocinante.backends.evacuation.records import LEASE_S, MoveRecord, RecordRole, encode_move_record
 from rocinante.backends.evacuation.window import Event, TrafficWindow
 from rocinante.backends.readiness import decode_readiness
-from rocinante.backends.records import IPVS_AGENT
+from rocinante.backends.records import CONNTRACK_AGENT, IPVS_AGENT
 from rocinante.errors import FailedPrecondition, NotFound, Reason
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.formats.evacuation import MoveAction, MoveOutcome, MovePhase, TrafficMove
 from rocinante.formats.failover import BalancerState, FailoverOutcome
 from rocinante.pb.v1 import backend_pb2 as pb
+from tests.support.gateway_plans import plan_service
 from tests.unit.backends.evacuation.packets import DROPPED, REJECTED, UNANSWERED, UNDELIVERED, WORKS
 from tests.unit.backends.evacuation.sites import READY, Sites
 
@@ -242,6 +244,14 @@ def test_stopped_evacuated_host_raises_no_alert_and_delays_no_drain(sites):
     assert sites.directory.failovers_at_risk == {"web": False}
     assert sites.directory.evacuated_hosts == {("lb1", "dc1")}
     assert not [line for line in sites.get_unconfirmed() if "lb1" in line]
+
+
+def test_starting_agent_makes_the_status_unknown_and_is_not_taken_for_a_stranger(sites):
+    config = plan_service("tcp", ["192.0.2.1:80"], {"10.0.0.1:80": 1}).config
+    sites.readiness[2] = ServiceRules(config, CONNTRACK_AGENT, lambda: None).readiness
+    sites.advance(2)
+    status = sites.directory.check_failover(None, ["lb1"])
+    assert status.summary == "unknown for web: lb2 in dc1: the agent is starting"
 
 
 def test_forced_evacuation_of_a_silent_host_does_not_end_the_wait_for_it(sites):
