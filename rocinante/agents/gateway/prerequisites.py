@@ -28,7 +28,7 @@ def list_missing_prerequisites(
 
 
 def explain_unused_aliases(paths: ReturnPaths) -> str:
-    if paths.sources == paths.own or not paths.others:  # at the first start, the cluster has not responded yet
+    if paths.allowed == paths.own or not paths.others:  # at the first start, the cluster has not responded yet
         return ""
     return (
         "new flows get only the first address of the return prefix, until the cluster confirms that all gateways "

@@ -4,7 +4,8 @@ Health checks come from the host's own address, so they pass without that route.
 addresses. It fails if only the host's own gets a response, and so shows nothing about a backend that is down.
 
 The first address of a prefix decides whether the gateway serves. Each round also tests one alias at one backend. A
-fault there is only reported, because the flows of the other addresses work."""
+fault there does not withdraw the gateway. New flows avoid that alias, and the others until they have passed again,
+because a route or a filter usually covers several."""
 
 import errno
 import select
@@ -71,9 +72,11 @@ class ReturnPathCheck:
         self._aliases = deque(
             item for prefix in prefixes for item in zip(prefix[1:], ALIAS_TEST_PRIORITIES, strict=False)
         )
-        """Each with the priority that selects it. The first is tested until it passes."""
+        """Each with the priority that selects it. The first is the next to be tested."""
         self._alias_failures = 0
-        self._alias_problem = ""
+        self._alias_problems: dict[bytes, str] = {}
+        self.avoided: frozenset[bytes] = frozenset()
+        """The aliases that new flows must not get."""
         self.tests_aliases = False
         self._contact = contact
         self._failures: dict[Backend, int | None] = {}
@@ -89,7 +92,7 @@ class ReturnPathCheck:
 
     @property
     def problem(self) -> str:
-        return self._describe_duplicate() or self._problem or self._alias_problem
+        return self._describe_duplicate() or self._problem or next(iter(self._alias_problems.values()), "")
 
     def run_round(self, plan: Plan) -> None:
         requests = self._list_requests(plan)
@@ -109,7 +112,7 @@ class ReturnPathCheck:
         if self._aliases and self.tests_aliases and requests:
             self._test_alias({backend: requests[backend] for backend in due if results.get(backend)})
         else:
-            self._alias_failures, self._alias_problem = 0, ""
+            self._alias_failures, self._alias_problems, self.avoided = 0, {}, frozenset()
 
     def _test_alias(self, passed: Requests) -> None:
         """`passed` has the backends that have just responded to a first address."""
@@ -119,11 +122,18 @@ class ReturnPathCheck:
         result = None if backend is None else self._contact({backend: passed[backend]}, priority).get(backend)
         if backend is not None and result is False:
             self._alias_failures += 1
-            if self._alias_failures >= constants.RETURN_TEST_FAILURES:
-                self._alias_problem = self._alias_problem or _describe_missing_route(backend, alias)
-        elif result or not self._alias_failures:  # a family without backends must not block the other's tests
-            self._aliases.rotate(-1)
-            self._alias_failures, self._alias_problem = 0, ""
+            if alias not in self.avoided:
+                if self._alias_failures < constants.RETURN_TEST_FAILURES:
+                    return
+                self.avoided |= {item for item, _ in self._aliases if len(item) == len(alias)}
+            self._alias_problems.setdefault(alias, _describe_missing_route(backend, alias))
+        elif result:
+            self.avoided -= {alias}
+            self._alias_problems.pop(alias, None)
+        elif self._alias_failures:  # otherwise a family without backends would block the other's tests
+            return
+        self._aliases.rotate(-1)
+        self._alias_failures = 0
 
     def _judge_family(self, version: int) -> Finding:
         """A result that has passed names a backend that fails while others do not."""

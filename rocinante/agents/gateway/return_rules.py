@@ -59,11 +59,18 @@ class ReturnPaths(NamedTuple):
     """Those of `own` and `others` that are not the first address of their prefix."""
     uses_aliases: bool = False
     """Whether new flows get the own aliases too."""
+    avoided: frozenset[bytes] = frozenset()
+    """The own aliases that only their tests get, because responses may not reach them."""
+
+    @property
+    def allowed(self) -> frozenset[bytes]:
+        """The own addresses whose flows every gateway would continue."""
+        return self.own if self.uses_aliases else self.own - self.aliases
 
     @property
     def sources(self) -> frozenset[bytes]:
         """The addresses that new flows get."""
-        return self.own if self.uses_aliases else self.own - self.aliases
+        return self.allowed - self.avoided
 
     def without_aliases(self) -> ReturnPaths:
         """Returns one address for each gateway and family."""
@@ -83,7 +90,7 @@ def build_return_chains(plan: Plan, paths: ReturnPaths) -> dict[str, tuple[str, 
             transit += _build_transit_rules(plan, paths, size)
             transit.append(f"iif != lo {header} saddr {addresses} drop")
             returns.append(f"ct state invalid,new {header} daddr {addresses} drop")  # the router would send it back
-    prefixes = split_prefixes(paths.sources)
+    prefixes = split_prefixes(paths.allowed)
     sources = tuple(rule for prefix in prefixes for rule in _build_source_rules(plan, prefix))
     # Even a stalled agent must not complete a test's handshake, because the clients share its address (half_open.py).
     priorities = TEST_PRIORITY, *ALIAS_TEST_PRIORITIES[: max(map(len, prefixes)) - 1]
@@ -94,7 +101,7 @@ def build_return_chains(plan: Plan, paths: ReturnPaths) -> dict[str, tuple[str, 
     probes = tuple(rule for prefix in prefixes for rule in _build_probe_rules(plan, prefix[0]))
     chains = {"sources": sources, "probes": probes, "transit": tuple(transit), "returns": tuple(returns)}
     for prefix in prefixes:
-        chains |= _build_prefix_chains(prefix)
+        chains |= _build_prefix_chains(prefix, paths.avoided)
     return chains | {"tests": tests}
 
 
@@ -134,19 +141,20 @@ def _build_source_rules(plan: Plan, prefix: Prefix) -> Iterator[str]:
                     yield f"{match} ct status dnat {original} {action}"
 
 
-def _build_prefix_chains(prefix: Prefix) -> dict[str, tuple[str, ...]]:
+def _build_prefix_chains(prefix: Prefix, avoided: frozenset[bytes]) -> dict[str, tuple[str, ...]]:
     """Returns the chains that choose an address. From a range, the kernel would choose by the client's address, and so
     leave all clients behind one NAT the ports of one address."""
     if len(prefix) == 1:
         return {}
-    size = len(prefix)
+    rules = {address: f"meta l4proto {{ tcp, udp }} {_translate(address)}" for address in prefix}
+    *translations, last = (rule for address, rule in rules.items() if address not in avoided)
+    size = len(translations) + 1
     version = get_ip_version(prefix[0])
     header = _HEADERS[len(prefix[0])]
-    *translations, last = (f"meta l4proto {{ tcp, udp }} {_translate(address)}" for address in prefix)
     by_chance = (f"numgen random mod {size - index} == 0 {rule}" for index, rule in enumerate(translations))
     client_hash = f"jhash {header} saddr mod {size} seed {_CLIENT_SEED:#x}"
     by_client = (f"{client_hash} == {index} {rule}" for index, rule in enumerate(translations))
-    tests = zip(ALIAS_TEST_PRIORITIES, [*translations[1:], last], strict=False)
+    tests = zip(ALIAS_TEST_PRIORITIES, map(rules.get, prefix[1:]), strict=False)
     return {
         f"random{version}": (*by_chance, last),
         f"client{version}": (*by_client, last),

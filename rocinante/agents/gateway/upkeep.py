@@ -166,8 +166,9 @@ class GatewayUpkeep:
     def _update_return_paths(self) -> None:
         known = self._addresses
         interfaces = self._queries.find_transit_interfaces(known.others - known.aliases)
+        avoided = self._return_check.avoided
         self._plane.set_return_paths(
-            ReturnPaths(known.own, known.others, interfaces, known.aliases, known.uses_aliases)
+            ReturnPaths(known.own, known.others, interfaces, known.aliases, known.uses_aliases, avoided)
         )
         self._return_check.tests_aliases = known.uses_aliases
 

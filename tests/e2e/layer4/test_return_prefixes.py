@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(900), requires("ip", "nft", 
 
 FLOWS = 40
 """With 16 addresses, so many flows practically always get more than 8 of them."""
+RANDOM_CHAIN = "list", "chain", "inet", "rocinante_services", "random4"
 
 
 def describe(site, **settings):
@@ -57,6 +58,8 @@ def test_one_client_gets_all_addresses_and_its_flows_survive_their_gateway(tmp_p
         router.run_ip_batch("route add blackhole 10.255.1.29 metric 1")
         lab.wait_for("the alias is named", lambda: "its return address 10.255.1.29" in first.status["problem"])
         assert lab.list_next_hops(router, SERVICE) == {"10.1.1.11", "10.1.1.12"}
+        lab.wait_for("it is avoided", lambda: "1.29" not in first.host.run("nft", *RANDOM_CHAIN))
+        flows += open_flows(lab, lab.clients, SOURCES, [TCP])
         router.run_ip_batch("route delete blackhole 10.255.1.29 metric 1")
         lab.wait_until_healthy()
 

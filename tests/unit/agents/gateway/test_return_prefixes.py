@@ -83,6 +83,22 @@ def test_service_with_extra_ports_keeps_a_client_at_one_address(extra_ports, cha
     assert sum(rule.endswith("drop") for rule in chains["tests"]) == len(OWN)
 
 
+def test_new_flows_avoid_the_aliases_until_each_has_passed_again():
+    broken = ALIAS_TEST_PRIORITIES[7:]
+    check = ReturnPathCheck(OWN, lambda requests, priority: dict.fromkeys(requests, priority not in broken))
+    check.tests_aliases = True
+    history = []
+    for _ in range(60):
+        check.run_round(PLAN)
+        history.append(check.avoided)
+    assert history[8:10] == [set(), set(OWN[1:])]
+    assert all(avoided == set(OWN[8:]) for avoided in history[23:])
+    paths = ReturnPaths(frozenset(OWN), aliases=frozenset(OWN[1:]), uses_aliases=True, avoided=check.avoided)
+    chains = build_return_chains(PLAN, paths)
+    assert [len(chains[name]) for name in ("random4", "client4", "aliases4")] == [8, 8, 15]
+    assert not [rule for rule in chains["random4"] if "10.255.1.24" in rule]
+
+
 def test_alias_without_a_route_is_named_but_does_not_fail_the_check():
     broken, contacts = {ALIAS_TEST_PRIORITIES[12]}, []
 
@@ -94,12 +110,13 @@ def test_alias_without_a_route_is_named_but_does_not_fail_the_check():
     check.tests_aliases = True
     for _ in range(30):
         check.run_round(PLAN)
-    assert len(contacts) == 2 * 30
+    assert len(contacts) <= 2 * 30
     assert "not to its return address 10.255.1.29" in check.problem
     assert check.finding.outcome is Outcome.PASSED
     broken.clear()
-    check.run_round(PLAN)
-    assert not check.problem
+    for _ in range(30):
+        check.run_round(PLAN)
+    assert (check.problem, check.avoided) == ("", set())
     broken.add(ALIAS_TEST_PRIORITIES[0])
     for _ in range(30):
         check.run_round(PLAN)
