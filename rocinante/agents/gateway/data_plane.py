@@ -233,12 +233,16 @@ class NftablesDataPlane(LocalBalancer):
         self.idle_times = idle_times
 
     def _count_carried(self, tally: EntryTally, plan: Plan, served: _Served) -> None:
-        """A routed gateway carries the responses to its own return address, and the flows whose clients it sees."""
+        """A routed gateway carries the responses to its own return address, and the flows whose clients it sees.
+        A restored UDP entry can outlast its flow and its record, so it counts only after a packet."""
         own = self.return_paths.own
         carried: dict[Omission | None, list[ConntrackEntry]] = defaultdict(list)
         for entry in tally.sample:
             omission = self._gateway.omissions.find(entry)
-            if omission or entry.reply_destination in own or self._gateway.carries_entry(entry):
+            is_unused = (
+                entry.protocol != TCP and entry.has_counters and not entry.packets_original + entry.packets_reply
+            )
+            if omission or (entry.reply_destination in own and not is_unused) or self._gateway.carries_entry(entry):
                 carried[omission].append(entry)
         self.carried_counts = _group_by_backend(tally.extrapolate(chain(*carried.values())), plan, served)
         self._unshared = Counter(
