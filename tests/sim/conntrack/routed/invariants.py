@@ -86,6 +86,8 @@ class GatewayFacts:
     absent: Period = field(default_factory=Period)
     replicating: Period = field(default_factory=Period)
     """Its agent runs without delay, and reaches its cluster."""
+    receiving: Period = field(default_factory=Period)
+    """The same, but it may lag. It then gets each flow, only later."""
     ready: Period = field(default_factory=Period)
     synced_at: float = -inf
     """The last time at which its agent could reach its cluster."""
@@ -138,6 +140,7 @@ class Invariants:
             facts.running.update(is_running, now)
             facts.absent.update(not agent.exists, now)
             facts.replicating.update(is_timely and gateway.reaches_cluster, now)
+            facts.receiving.update(is_running and gateway.reaches_cluster, now)
             if agent.exists and gateway.reaches_cluster:
                 facts.synced_at = now
             for server in world.network.servers.values():
@@ -317,9 +320,12 @@ class Invariants:
             if flow.is_open and gateway.kernel.find(flow.ct_tuple):
                 raise SimulationFailure(f"recovery: an operator has cut {flow}, but {gateway} still has it")
 
-    def _replicates(self, source: RoutedGateway, target: RoutedGateway, duration_s: float = COPY_S) -> bool:
+    def _replicates(
+        self, source: RoutedGateway, target: RoutedGateway, duration_s: float = COPY_S, *, may_lag: bool = False
+    ) -> bool:
         link = source.datacenter.flows.outgoing.get(target.datacenter.name)
-        since = max(self._gateways[source].replicating.since, self._gateways[target].replicating.since)
+        facts = self._gateways[target]
+        since = max(self._gateways[source].replicating.since, (facts.receiving if may_lag else facts.replicating).since)
         return max(since, link.live_since if link else 0.0) <= self._scheduler.now - duration_s
 
     def _note_copies(self, flow: Flow, facts: FlowFacts) -> None:
@@ -420,7 +426,7 @@ class Invariants:
             return f"goes from {gateway} to the backend {server}, which does not work"
         for response_hash in range(2):
             other = network.route_response(server, gateway.return_address, response_hash)
-            if other is None or not (other is gateway or self._replicates(gateway, other)):
+            if other is None or not (other is gateway or self._replicates(gateway, other, may_lag=True)):
                 return f"begins at {gateway}, and its responses go to {other}, which cannot have its entry"
         return ""
 
