@@ -15,6 +15,7 @@ from rocinante.agents.balancer.serving import (
     FlowCopies,
     HostFacts,
     Serving,
+    ServingState,
     decide_serving,
 )
 from rocinante.agents.conntrack.gateway import Gateway
@@ -115,7 +116,10 @@ class GatewayHost:
         facts = self._facts._replace(copies=_outdate(self._facts.copies))
         if not facts.is_vrrp_member:  # only a command to the agent changes its role
             return UnattendedRoutes(decide_serving(facts, previous).routes, {}, frozenset())
-        active = decide_serving(facts._replace(is_standby=False), previous)
+        # keepalived keeps a master that has rules and no fault, even if its agent has ended before the first tests.
+        is_untested = self.serving.state is ServingState.STARTING
+        serving = Serving(ServingState.PREFERRED, "") if is_untested else previous
+        active = decide_serving(facts._replace(is_standby=False), serving)
         standby = decide_serving(facts._replace(is_standby=True), previous)
         return UnattendedRoutes(active.routes, standby.routes, self.virtual_addresses)
 

@@ -505,3 +505,17 @@ def test_restarted_agent_replaces_the_handshake_of_a_connection_that_has_opened_
         world.move_route(second)
         assert flow.find_request_gateway() is gateway
         assert not list_broken(world, [flow])
+
+
+def test_master_whose_agent_has_stopped_before_its_first_tests_announces_the_service() -> None:
+    with start(TCP, layouts=(Layout.VRRP, Layout.SINGLE)) as world:
+        master, standby, _ = world.gateways
+        with fault(world, Fault.POWER, standby):
+            world.run_for(5)
+        while standby.kernel.rules is None:
+            world.run_for(0.1)
+        world.begin(Fault.AGENT_STOPPED, standby)
+        assert not standby.networks
+        world.begin(Fault.POWER, master)
+        world.run_for(ABSENCE_S)
+        assert len(standby.networks) == 2
