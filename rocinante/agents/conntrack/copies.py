@@ -58,7 +58,7 @@ class Copies:
             if flow.value[:8] != own_value[:8]:
                 queue.mark_dirty(flow)
         else:
-            has_lost_state = self._has_lost_state(value, flow)
+            has_lost_state = self._has_lost_state(value, flow) or self._hides_close(flow, value)
             queue.delayed.pop(key, None)
             flow.value, flow.last_scan = inherit_omitted_fields(value, flow.value), table.scan_number
             flow.written_ms = -1 if table.remote_flows.get(key) is not None else ENDED_REMOTELY
@@ -111,6 +111,14 @@ class Copies:
         has_lost_seqadj = flow.written_ms >= 0 and has_newer_seqadj(flow.value, value)
         has_lost_counts = any(map(gt, get_counters(flow.value), get_counters(value), strict=False))
         return has_lost_seqadj or (has_lost_counts and flow.packet_ms != NEVER)
+
+    def _hides_close(self, flow: LocalFlow, value: bytes) -> bool:
+        """Returns whether this gateway has written a connection as open while the record of its close was on its way.
+        The others take that later record for a new connection, so this gateway must write the close too."""
+        own = flow.last_written
+        if not own or value[STATE_OFFSET] <= ESTABLISHED or times_ms(value)[1] >= times_ms(own)[1]:
+            return False
+        return own[STATE_OFFSET] == ESTABLISHED and self._table.is_same_connection(value, own)
 
     # --- timeouts
 

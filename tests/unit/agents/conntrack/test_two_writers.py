@@ -11,7 +11,7 @@ from rocinante.agents.conntrack.roles import GatewayRole
 from rocinante.flows import TcpState
 from rocinante.flows.extensions import ExtensionKind, pack_extensions, unpack_extensions
 from tests.support.conntrack_entries import NOW, entry
-from tests.unit.agents.conntrack.fakes import FakeGateway, FakeKernel, run_takeover
+from tests.unit.agents.conntrack.fakes import FakeGateway, FakeKernel, create_gateway, make_record, run_takeover
 
 STATUS_REPLIED, STATUS_ASSURED = 0xA, 0xE
 """Conntrack status of a connection that has seen a reply, and of one that is also assured."""
@@ -223,3 +223,13 @@ def test_deletion_supersedes_in_flight_record() -> None:
         first.scan(entry(has_counters=True))
         orphans += first.local_flows.orphans.take_ended()
     assert orphans == [key]
+
+
+@pytest.mark.parametrize(("age_s", "states"), [(1, [TcpState.TIME_WAIT]), (-1, [])])
+def test_close_is_written_again_if_a_later_record_has_the_connection_as_open(age_s, states) -> None:
+    gateway = create_gateway(return_addresses=frozenset({entry().reply_destination}))
+    gateway.add_original(entry())
+    key, value = make_record(entry(tcp_state=TcpState.TIME_WAIT), age_s)
+    gateway.receive_value(key, value)
+    gateway.local_flows.copies.mark_installed(key, value, created=False)
+    assert [record.tcp_state for record in gateway.flush()] == states
