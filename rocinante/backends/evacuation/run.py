@@ -196,9 +196,13 @@ class MoveRun:
         has_none = has_clients and all(item.status.connections == 0 for item in self._fleet.inside)
         return has_none or self._fleet.is_standby
 
+    @property
+    def _may_force(self) -> bool:
+        """Whether a withdrawal stands without a verification."""
+        return self._request.force and self.move.action is not MoveAction.DRILL
+
     def _withdraw(self) -> _Steps[_Result]:
-        place, is_drill = self.move.place, self.move.action is MoveAction.DRILL
-        may_force = self._request.force and not is_drill
+        place, is_drill, may_force = self.move.place, self.move.action is MoveAction.DRILL, self._may_force
         state = f"{place} is not evacuated"
         if refusal := (yield from self._prepare()):
             return refusal
@@ -264,6 +268,9 @@ class MoveRun:
 
     def _judge(self, assessment: Assessment, conclusion: Conclusion, *, is_accepted: bool) -> _Result:
         if conclusion is Conclusion.CONFIRMED:
+            if not assessment.leg.is_return and (absent := self._fleet.list_absent()):
+                cause = f"{join_names(absent)} did not take part, and may still have traffic"
+                return _report_unverified(cause, has_succeeded=self._may_force)
             return _Result(MoveOutcome.MOVED, describe_success(assessment), has_succeeded=True)
         cause = describe_failure(assessment, conclusion, self._fleet.successor_fault)
         if is_accepted or conclusion not in (Conclusion.BROKEN, Conclusion.REMAINING):

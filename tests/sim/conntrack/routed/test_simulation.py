@@ -18,7 +18,25 @@ REGRESSION_SEEDS = (
 """Seeds that have detected a bug."""
 EVACUATION_SEEDS = (6, 3, 7, 9, 20, 28)
 """Together they have every outcome."""
-FURTHER_EVACUATION_SEEDS = (1, 2, 4, 5, 8, 10, 11, 12, 19, 100065, 100073, 100143, 200164, 300026, 300476, 300580)
+FURTHER_EVACUATION_SEEDS = (
+    1,
+    2,
+    4,
+    5,
+    8,
+    10,
+    11,
+    12,
+    19,
+    100065,
+    100073,
+    100143,
+    200164,
+    300026,
+    300476,
+    300580,
+    300808,
+)
 
 
 def test_routed_simulation_keeps_invariants_for_fixed_seeds() -> None:

@@ -254,6 +254,17 @@ def test_starting_agent_makes_the_status_unknown_and_is_not_taken_for_a_stranger
     assert status.summary == "unknown for web: lb2 in dc1: the agent is starting"
 
 
+@pytest.mark.parametrize("action", ["evacuate", "drill"])
+def test_move_is_not_verified_while_a_gateway_of_the_place_has_no_agent(sites, action, monkeypatch):
+    """The other gateway's connections continue in dc2."""
+    monkeypatch.setattr(sites, "_route", lambda: {3 if 2 in sites.evacuated else 2: range(5), 1: range(5, 10)})
+    sites.cut_off.add(1)
+    sites.advance(60)
+    move = sites.move(action, "dc1", force=True)
+    assert (move.outcome, move.has_succeeded) == (MoveOutcome.NOT_VERIFIED, action == "evacuate")
+    assert "lb1 in dc1 did not take part, and may still have traffic" in move.message
+
+
 def test_forced_evacuation_of_a_silent_host_does_not_end_the_wait_for_it(sites):
     sites.cut_off.add(3)
     sites.advance(60)
