@@ -10,7 +10,7 @@ its time. The rules keep their own state in further sets:
 | sent, resent | the data segments that have been noted; those sent a second time |
 | ack_pause, data_pause | the senders of which one was just noted, so that no connection can fill those sets |
 | held | the frontends that drop SYNs, unless they are also in the next set |
-| working | the frontends with recent progress of a connection |
+| working | the frontends with a client that has just acknowledged new data |
 | routed | the connections of other gateways, whose responses this host forwards unchanged |
 
 Conntrack's counters cannot replace this, because they also count retransmissions and the packets that are dropped."""
@@ -129,6 +129,9 @@ def _declare_record_chains(header: str, direction: _Direction) -> Iterator[str]:
     packet = direction.select(Event.REQUEST, Event.RESPONSE)
     retransmission = direction.select(Event.CLIENT_RETRANSMISSION, Event.BACKEND_RETRANSMISSION)
 
+    # A backend also makes progress while only the responses have moved here, and are lost on their way to the client.
+    working = direction.select(f"update @working_{header} {{ {frontend} }}", "")
+
     def record(event: Event, protocol: Protocol = Protocol.TCP) -> str:
         return f"update @{EVENT_SETS[protocol, event]}_{header} {{ {connection} }}"
 
@@ -136,7 +139,7 @@ def _declare_record_chains(header: str, direction: _Direction) -> Iterator[str]:
         f"ack_{suffix}",
         f"{ack} @acks_{header} update @acks_{header} {{ {ack} }} update @acknowledging_{header} {{ {sender} }} return",
         record(direction.select(Event.CLIENT_ACK, Event.BACKEND_ACK)),
-        f"{sender} @acknowledging_{header} {record(Event.PROGRESS)} update @working_{header} {{ {frontend} }}",
+        f"{sender} @acknowledging_{header} {record(Event.PROGRESS)} {working}",
         f"{sender} != @ack_pause_{header} add @ack_pause_{header} {{ {sender} }} add @acks_{header} {{ {ack} }} "
         f"update @acknowledging_{header} {{ {sender} }}",
     )

@@ -157,9 +157,8 @@ def test_connections_that_begin_during_a_move_survive_its_undoing(lab, applicati
         application.add_visitors(5, [40])
         assert not run_move(lab.nodes[1], "drill", "dc1")["has_succeeded"]
         lab.wait_for_route(lab.internet, SERVICE, "10.1.8.2")
-        assert "10.255.2.1" not in lab.gateways[2].host.run(
-            "conntrack", "-L", "-p", "tcp", "--state=ESTABLISHED", "-d", SERVICE
-        )
+        entries = lab.gateways[2].host.run("conntrack", "-L", "-p", "tcp", "--state=ESTABLISHED", "-d", SERVICE)
+        assert [line for line in entries.splitlines() if "10.255.2.1" in line] == []
     assert application.errors == []
 
 

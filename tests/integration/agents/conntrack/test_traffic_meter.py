@@ -140,13 +140,15 @@ def test_response_without_an_entry_is_the_gateways_own(host):
 
 
 @pytest.mark.parametrize("is_released", [False, True])
-def test_syn_is_held_until_an_older_connection_makes_progress(host, is_released):
+def test_syn_is_held_until_an_older_client_makes_progress(host, is_released):
     client, server = host.connect()
     host.enter_context(socket.create_server(ADDRESS))
     host.meter.start(PLAN, ALL)
     host.meter.hold({"db"})
     send(client, server)
     host.wait_for(Event.RESPONSE)
+    send(client, server)
+    host.wait_for(Event.PROGRESS)  # of the backend, which does not show that its responses arrive
     new = host.enter_context(socket.socket())
     new.settimeout(0.2)
     with pytest.raises(TimeoutError):

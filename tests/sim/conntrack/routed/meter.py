@@ -63,7 +63,7 @@ class MeterTable:
         if not self._has("acks", ack):
             events.append(Event.CLIENT_ACK if is_request else Event.BACKEND_ACK)
             events += [Event.PROGRESS] * self._has("acknowledging", sender)
-        if Event.PROGRESS in events:
+        if Event.PROGRESS in events and is_request:
             self._update("working")
         if self._has("acks", ack) or self._begin_pause("ack_pause", sender):
             self._update("acks", ack)
