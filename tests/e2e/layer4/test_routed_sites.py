@@ -256,6 +256,9 @@ def test_flows_of_both_families_survive_a_slow_wan_with_a_small_mtu(tmp_path_fac
         lab.wait_for("the backend is reset", lambda: not servers[disabled[0].backend].connections)
 
         lab.lose_dc1()
-        assert_reset_after_sending(lab, [flow for flow in of_dc1 if flow.kind == TCP])
-        transfer(flow for flow in of_dc2 if flow not in disabled)
+        surviving = [flow for flow in of_dc2 if flow not in disabled]
+        # The resets wait for a retransmission, which can take longer than the timeout of an idle UDP flow.
+        with closing(Caller([flow for flow in surviving if flow.kind == UDP])):
+            assert_reset_after_sending(lab, [flow for flow in of_dc1 if flow.kind == TCP])
+        transfer(surviving)
         assert all(flow.identify()[0] != flow.backend for flow in of_dc1 if flow.kind == UDP)
