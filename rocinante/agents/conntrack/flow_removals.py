@@ -257,10 +257,10 @@ class FlowRemovals:
     def handle_unattended_close(self, key: bytes, value: bytes, age_s: float) -> None:
         """Handles a missing flow whose FIN or RST has passed while no agent was running. A record of a later packet may
         belong to a new connection with the same tuple."""
-        if self._date_last_packet_ms(value) <= self._table.now_ms - 1000 * age_s + CLOCK_TOLERANCE_MS:
+        if self.date_last_packet_ms(value) <= self._table.now_ms - 1000 * age_s + CLOCK_TOLERANCE_MS:
             self._queue.add_end_record(LocalFlow(key, value, self._table.scan_number), with_state(value, CLOSE))
 
-    def _date_last_packet_ms(self, value: bytes) -> int:
+    def date_last_packet_ms(self, value: bytes) -> int:
         """Returns the latest time of the last packet that a TCP record reports. A renewal follows its packet by up to
         a minute, which its deadline shows. A longer distance would mean that its gateway has other timeouts."""
         deadline_ms, updated_ms = times_ms(value)

@@ -13,7 +13,12 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final
 
-from rocinante.agents.conntrack.constants import ENDED_FLOW_TIMEOUT_S, INSTALL_BATCH_SIZE, SHORT_TIMEOUT_S
+from rocinante.agents.conntrack.constants import (
+    DEADLINE_TOLERANCE_MS,
+    ENDED_FLOW_TIMEOUT_S,
+    INSTALL_BATCH_SIZE,
+    SHORT_TIMEOUT_S,
+)
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.entry import ConntrackEntry
 from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NEVER, LocalFlow
@@ -211,7 +216,10 @@ class FlowInstaller:
         if not is_tuple_reused(value, flow.value) and flow.written_ms != ENDED_REMOTELY:
             return False
         is_own = flow.written_ms >= 0 or self._queue.has_pending_write(flow)
-        return not is_own or times_ms(value)[1] > times_ms(flow.value)[1]  # otherwise its time may come from a scan
+        recorded_ms = times_ms(value)[1]
+        if self._table.is_same_connection(value, flow.value):  # a renewal can be later than the close
+            recorded_ms = min(recorded_ms, self._removals.date_last_packet_ms(value) + DEADLINE_TOLERANCE_MS)
+        return not is_own or recorded_ms > times_ms(flow.value)[1]  # otherwise its time may come from a scan
 
     def _is_forwarding(self, flow: LocalFlow) -> bool:
         return not self._traffic.role.is_standby and self._traffic.has_packets_since_release(flow)

@@ -4,6 +4,7 @@ reach the cluster. The flow must keep the information of both."""
 import pytest
 
 from rocinante.agents.conntrack.entry import ConntrackEntry
+from rocinante.agents.conntrack.installer import FlowInstaller
 from rocinante.agents.conntrack.layout import NO_STATE
 from rocinante.agents.conntrack.record_codec import entry_to_record
 from rocinante.agents.conntrack.record_conversion import has_newer_seqadj, is_earlier_connection_stage
@@ -233,3 +234,17 @@ def test_close_is_written_again_if_a_later_record_has_the_connection_as_open(age
     gateway.receive_value(key, value)
     gateway.local_flows.copies.mark_installed(key, value, created=False)
     assert [record.tcp_state for record in gateway.flush()] == states
+
+
+@pytest.mark.parametrize(("idle_s", "is_replaced"), [(30, False), (0, True)])
+def test_renewal_replaces_a_closed_entry_only_if_its_packet_is_later_than_the_close(idle_s, is_replaced) -> None:
+    gateway = create_gateway(return_addresses=frozenset({entry().reply_destination}))
+    gateway.add_original(entry())
+    gateway.local_flows.on_entry(entry(tcp_state=TcpState.TIME_WAIT))
+    gateway.wait(5)
+    key, value = make_record(entry(timeout_s=432_000 - idle_s, packets_original=3), -5)
+    gateway.receive_value(key, value)
+    kernel = FakeKernel()
+    FlowInstaller(gateway.local_flows, kernel, kernel).apply_remote_changes([key], create=True)
+    assert [method for method, _ in kernel.calls] == ["delete", "create"] * is_replaced
+    assert [record.tcp_state for record in gateway.flush()] == [TcpState.TIME_WAIT] * (not is_replaced)
