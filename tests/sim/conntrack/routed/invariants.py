@@ -401,6 +401,7 @@ class Invariants:
             gateway
             for gateway in world.gateways
             if _attracts_clients(gateway) and self._gateways[gateway].running.since < inf and self._list_usable(gateway)
+            if not self._defers_to_hidden_gateway(gateway)
         ]
         for number, client in enumerate(CLIENTS[:4] if able else ()):
             for protocol in world.plan.protocols:
@@ -408,6 +409,13 @@ class Invariants:
                     return f"{able[0]} can serve, but a new flow {problem}"
         self._scheduler.count("service checked", bool(able))
         return ""
+
+    def _defers_to_hidden_gateway(self, gateway: RoutedGateway) -> bool:
+        """A gateway that boots without its cluster leaves its return address to one that has its older flows. Neither
+        can know that the provider ignores that one's routes."""
+        network = self._world.network
+        holder = network.route_response(self._list_usable(gateway)[0], gateway.return_address, 0)
+        return not gateway.reaches_cluster and holder is not None and holder.datacenter in network.ignored
 
     def _try_new_flow(self, client: bytes, protocol: int, flow_hash: int) -> str:
         """Returns why a new flow would fail, or "" if it would work or the manual states that it does not."""
