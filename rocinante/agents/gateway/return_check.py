@@ -112,7 +112,8 @@ class ReturnPathCheck:
         if self._aliases and self.tests_aliases and requests:
             self._test_alias({backend: requests[backend] for backend in due if results.get(backend)})
         else:
-            self._alias_failures, self._alias_problems, self.avoided = 0, {}, frozenset()
+            self._alias_failures, self._alias_problems = 0, {}
+            self.avoided = frozenset()
 
     def _test_alias(self, passed: Requests) -> None:
         """`passed` has the backends that have just responded to a first address."""

@@ -202,7 +202,8 @@ class MoveRun:
         return self._request.force and self.move.action is not MoveAction.DRILL
 
     def _withdraw(self) -> _Steps[_Result]:
-        place, is_drill, may_force = self.move.place, self.move.action is MoveAction.DRILL, self._may_force
+        place, is_drill = self.move.place, self.move.action is MoveAction.DRILL
+        may_force = self._may_force
         state = f"{place} is not evacuated"
         if refusal := (yield from self._prepare()):
             return refusal
