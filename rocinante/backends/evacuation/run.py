@@ -176,6 +176,8 @@ class MoveRun:
                 continue
             is_futile = self.move.action is MoveAction.DRILL and self._fleet.are_others_evacuated
             problem = "" if self._request.force and not is_futile else self._fleet.explain_risk(self.move.action)
+            if not problem and not any(measured.list_participants()):
+                problem = "no gateway or director was reporting to this node when the move began"
             if not problem and (silent := measured.list_unreported(self._now_s - LEASE_S)):
                 problem = (
                     f"{join_names(silent)} did not take part. Another move may be running, or the agent is stopped or "

@@ -265,6 +265,14 @@ def test_move_is_not_verified_while_a_gateway_of_the_place_has_no_agent(sites, a
     assert "lb1 in dc1 did not take part, and may still have traffic" in move.message
 
 
+def test_forced_move_without_any_report_is_refused_instead_of_running_forever(sites):
+    sites.cut_off |= {1, 2, 3}
+    sites.advance(60)
+    run = sites.begin("evacuate", "dc1", force=True)
+    sites.advance(30)
+    assert (run.has_ended, run.move.outcome) == (True, MoveOutcome.REFUSED)
+
+
 def test_forced_evacuation_of_a_silent_host_does_not_end_the_wait_for_it(sites):
     sites.cut_off.add(3)
     sites.advance(60)
