@@ -140,7 +140,8 @@ class TestRoutedDatacenters:
             assert_moves(first, "return", "gateway11")
             assert_moves(second, "evacuate", "dc1")
             wait_for_site(lab, 2)
-            remote = stack.enter_context(BusyClients(lab.clients, SOURCES[:2]))
+            # Their entries stay half-closed, and would lead a later test's connection from the same port to dc2.
+            remote = stack.enter_context(BusyClients(lab.clients, routed_lab.SOURCES[8:10]))
             assert {flow.seen_as for flow in remote.busy} == {"10.255.2.1"}
             assert_moves(first, "return", "dc1")
             wait_for_site(lab, 1)
