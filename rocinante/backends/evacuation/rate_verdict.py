@@ -30,7 +30,8 @@ def judge_rates(participants: Collection[Participant], leg: Leg, now_s: float) -
     sources = [item for item in participants if item.is_inside != leg.is_return]
     baseline = leg.start_s - BASELINE_S, leg.start_s
     moved, before = _add_rates(sources, *baseline), _add_rates(participants, *baseline)
-    arriving, after = _add_rates(targets, now_s - STALL_S), _add_rates(participants, now_s - STALL_S)
+    recent = now_s - STALL_S, now_s  # a later window of the source would lack its counterpart at the target
+    arriving, after = _add_rates(targets, *recent), _add_rates(participants, *recent)
     if not moved.requests:
         return Finding(Verdict.IDLE, rates=arriving)
     if now_s - STALL_S < leg.start_s:
