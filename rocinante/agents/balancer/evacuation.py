@@ -72,7 +72,7 @@ class EvacuationParticipant:
         window = self._windows.get(service, TrafficWindow())
         return readiness._replace(move_id=move.id, move_phase=move.phase, window=window)
 
-    async def measure(self, get_plan: Callable[[], Plan | None], on_window: Callable[[], None]) -> None:
+    async def measure(self, get_plan: Callable[[], Plan], on_window: Callable[[], None]) -> None:
         """Runs until it is cancelled. A failure leaves the reports without a new window, which ends the move."""
         while (meter := self._meter) is not None:
             try:
@@ -81,7 +81,7 @@ class EvacuationParticipant:
                 log.warning("cannot remove the rules that measure the traffic, until the next move: %s", error)
             await self._has_move.wait()
             try:
-                await self._measure_windows(meter, get_plan() or {}, on_window)
+                await self._measure_windows(meter, get_plan(), on_window)
             except (AgentError, DataPlaneError) as error:
                 log.warning("cannot measure the traffic: %s", error)
                 await asyncio.sleep(WINDOW_S)

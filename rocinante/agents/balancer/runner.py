@@ -224,7 +224,7 @@ class BalancerRunner:
             group.create_task(self._watch_rules())
             group.create_task(self._watch_file())
             group.create_task(self._find_guests())
-            group.create_task(self._evacuation.measure(lambda: self._synchronizer.applied, self._report_window))
+            group.create_task(self._evacuation.measure(self._synchronizer.collect_plan, self._report_window))
             await self._maintain_services()
 
     async def _keep_deciding(self) -> None:

@@ -132,12 +132,12 @@ class DataPlaneSynchronizer:
             self._needs_verification = False
             self._verify_due_s = self._clock() + constants.VERIFY_INTERVAL_S
             await self._verify()
-        plan = self._collect_plan()
+        plan = self.collect_plan()
         if plan != self.applied and (is_due or plan != self._failed_plan) and not self._must_keep_previous_rules():
             await self._apply(plan)
         if self.applied is not None:
             await self._cut_if_due(self.applied)
-            if self._collect_plan() != self.applied:
+            if self.collect_plan() != self.applied:
                 return
             if self._clock() >= self._find_count_due_s():
                 await self._count(self.applied)
@@ -145,7 +145,7 @@ class DataPlaneSynchronizer:
                 started_s, self._counted_s = self._counted_s, self._clock()
                 self._record_counts(self.services, self.applied, counts, started_s)
 
-    def _collect_plan(self) -> Plan:
+    def collect_plan(self) -> Plan:
         return {name: service.rules.plan for name, service in self.services.items()}
 
     # --- the rules
@@ -230,7 +230,7 @@ class DataPlaneSynchronizer:
     async def _cut_if_due(self, applied: Plan) -> None:
         """Cuts only what both the applied and the current plan end, so that clients cannot return to the backend, and
         a backend that has just been enabled or has recovered keeps its flows."""
-        current = self._collect_plan()
+        current = self.collect_plan()
         plan = {name: _intersect_plans(item, current.get(name)) for name, item in applied.items()}
         ending = {(name, backend) for name, item in plan.items() for backend in item.ending}
         dead = {(name, backend) for name, item in plan.items() for backend in item.dead}
