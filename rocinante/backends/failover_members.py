@@ -191,7 +191,7 @@ def _describe_evacuation(move: TrafficMove, now_ms: int) -> str:
 def _build_member(
     balancer: Balancer, own_state: tuple[BalancerState, str], evacuations: Iterable[TrafficMove], now_ms: int
 ) -> Member:
-    """A host is evacuated only if its last report says so. Without an agent, it keeps its routes and its clients."""
+    """A host is evacuated only if it has reported that. Without an agent, it keeps its routes and its clients."""
     report = balancer.report
     readiness = report.readiness
     is_kernel = report.kind in _KERNEL_KINDS

@@ -107,7 +107,7 @@ DRAIN_WAITS_S = {Condition.UNHEALTHY: 70, Condition.REFUSING: 35, Condition.UNRE
 
 
 @pytest.mark.parametrize(("condition", "kind"), pair_with_kinds(DRAIN_WAITS_S))
-def test_connection_to_a_failed_server_blocks_its_drain_until_the_host_is_gone(condition, kind):
+def test_connection_to_a_failed_server_blocks_its_drain_until_it_is_unreachable(condition, kind):
     wait_s = DRAIN_WAITS_S[condition]
 
     async def script(lab):
