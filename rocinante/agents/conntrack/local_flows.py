@@ -267,6 +267,8 @@ class LocalFlows:
         if value[STATE_OFFSET] == ESTABLISHED:
             value = extend_established_deadline(value, previous, self.table.default_timeouts_s, packet_ms * is_alive)
         if not state_differs(value, previous):
+            if flow.written_ms == ENDED_REMOTELY and value[STATE_OFFSET] == ESTABLISHED and not is_alive:
+                return  # its last packet is older than its end
             if (flow.written_ms < 0 or self.orphans.waiting) and self.orphans.lacks_record(flow):
                 is_due = has_packets or (self.traffic.holds_address(flow) and times_ms(value)[0] > self.table.now_ms)
                 is_due = is_due and (is_alive or flow.written_ms != ENDED_REMOTELY)

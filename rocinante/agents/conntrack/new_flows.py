@@ -12,9 +12,10 @@ from rocinante.agents.conntrack.constants import (
     ENDED_FLOW_TIMEOUT_S,
     HANDSHAKE_EVENTS,
     TIMEOUT_RESOLUTION_MS,
+    UNACKNOWLEDGED_TIMEOUT_S,
 )
 from rocinante.agents.conntrack.entry import PROBE_ZONE, ConntrackEntry
-from rocinante.agents.conntrack.flow import ENDED_REMOTELY, LocalFlow
+from rocinante.agents.conntrack.flow import ENDED_REMOTELY, NEVER, LocalFlow
 from rocinante.agents.conntrack.flow_removals import FlowRemovals
 from rocinante.agents.conntrack.flow_table import FlowTable
 from rocinante.agents.conntrack.layout import ASSURED, CLOSE, DST_NAT, ESTABLISHED, NO_STATE, SEEN_REPLY, TCP
@@ -140,6 +141,10 @@ class NewFlows:
             if remote_value is None and entry.timeout_s <= ENDED_FLOW_TIMEOUT_S and value[STATE_OFFSET] == ESTABLISHED:
                 flow.value, flow.written_ms = value, ENDED_REMOTELY
                 return False
+            if remote_value is not None and self._was_reset_unseen(flow, entry, remote_value):
+                # With the record's deadline, the installer leaves the entry alone. Its expiry then reports the close.
+                flow.value, flow.packet_ms = remote_value, self.last_written_ms
+                return False
             needs_write = (is_stale and remote_value is None) or self._is_ahead_of_record(entry, value, remote_value)
         if remote_value is not None and needs_write:
             # timeout_refresh.py needs the policy timeout now, before the flow is written.
@@ -151,6 +156,15 @@ class NewFlows:
             value = value if is_behind and not from_event else remote_value
         flow.value = value
         return needs_write
+
+    def _was_reset_unseen(self, flow: LocalFlow, entry: ConntrackEntry, remote_value: bytes) -> bool:
+        """Returns whether a reset that the kernel could not validate has passed since the previous agent stopped. That
+        agent knew the record, so it would have extended any other timeout this short (copies.py)."""
+        is_short = entry.tcp_state == ESTABLISHED and entry.timeout_s <= ENDED_FLOW_TIMEOUT_S
+        if not is_short or remote_value[STATE_OFFSET] != ESTABLISHED or flow.client_packet_ms == NEVER:
+            return False
+        was_brief = self._table.now_ms - self.last_written_ms < 1000 * UNACKNOWLEDGED_TIMEOUT_S // 2
+        return was_brief and times_ms(remote_value)[1] <= self.last_written_ms
 
     def _is_ahead_of_record(self, entry: ConntrackEntry, value: bytes, remote_value: bytes | None) -> bool:
         """Returns whether a scanned entry has anything that the cluster lacks."""

@@ -1,7 +1,7 @@
 """Scripted faults in the two datacenters of the manual. The invariants are checked throughout."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from itertools import permutations
 
@@ -179,7 +179,8 @@ def test_copy_of_a_connection_that_ended_while_its_gateway_was_cut_off_is_remove
         assert list_holders(world, idle) == world.gateways
 
 
-def test_connection_ends_after_a_reset_that_the_kernel_could_not_validate() -> None:
+@pytest.mark.parametrize("agent_restarts", [False, True], ids=["running", "restarting"])
+def test_connection_ends_after_a_reset_that_the_kernel_could_not_validate(agent_restarts: bool) -> None:
     """The second gateway has seen an earlier acknowledgment, but not the last one."""
     with start(TCP, layouts=TWO_GATEWAYS) as world:
         (flow,) = open_flows(world, 1)
@@ -189,7 +190,10 @@ def test_connection_ends_after_a_reset_that_the_kernel_could_not_validate() -> N
         world.run_for(1)
         assert not list_broken(world, [flow])
         world.move_route(world.datacenters[1])
-        flow.close(resets=True)
+        with fault(world, Fault.AGENT_STOPPED, world.gateways[1]) if agent_restarts else nullcontext():
+            world.run_for(1)
+            flow.close(resets=True)
+            world.run_for(1)
         world.run_for(10 + SCAN_S + ENDED_FLOW_TIMEOUT_S)  # the entry expires after 10 s, and a scan notices that
         assert not list_holders(world, flow)
 
