@@ -30,8 +30,6 @@ from rocinante.errors import FailedPrecondition, InvalidArgument, OutOfRange
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.pb.v1 import flow_pb2
 
-_REVISION_PROBE_REQUEST: Final = rpc_pb2.RangeRequest(key=UNBOUNDED_RANGE_END, count_only=True)
-"""A count-only range request, used to obtain the store's revision whether or not any key exists."""
 _MEMORY_ERROR_ARGS: Final = ("keys", "use a longer prefix")
 
 
@@ -72,6 +70,8 @@ class KeyMirror(StreamingMirror[_KeyTable]):
         timeout_s: float | None,
     ) -> None:
         self._kv, self._prefix = kv, to_bytes(prefix, "prefix")
+        self._revision_probe = rpc_pb2.RangeRequest(key=self._prefix or UNBOUNDED_RANGE_END, count_only=True)
+        """Obtains the store's revision, with a key that a token for the prefix may read."""
         self._watch: KvWatch | None = None
         self._history = b""
         self._verified_position: tuple[int, int] | None = None
@@ -144,7 +144,7 @@ class KeyMirror(StreamingMirror[_KeyTable]):
     # --- `mirror` thread
 
     def _fetch_cluster_position(self, timeout_s: float | None = None, *, is_once: bool = False) -> int:
-        return self._connection.read(KV_RANGE, _REVISION_PROBE_REQUEST, timeout_s, is_once=is_once).header.revision
+        return self._connection.read(KV_RANGE, self._revision_probe, timeout_s, is_once=is_once).header.revision
 
     def _poll_cluster(self) -> int:
         revision = super()._poll_cluster()
@@ -178,7 +178,7 @@ class KeyMirror(StreamingMirror[_KeyTable]):
             self._prefix, prefix=True, from_revision=keys.revision + 1, timeout_s=self._connection.caller.timeout_s
         )
         watch.stream.prefer_followers()
-        watch.stream.monitor_lag(LagProbe(KV_RANGE, _REVISION_PROBE_REQUEST), is_caught_up=self._is_caught_up)
+        watch.stream.monitor_lag(LagProbe(KV_RANGE, self._revision_probe), is_caught_up=self._is_caught_up)
         events: list[KvEvent] = []
         try:
             for new_events in self._iter_messages(watch.stream, watch.iter_responses()):
