@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable
 from typing import Unpack
 
 from rocinante.client import atfork
+from rocinante.client.callbacks import adapt_callback
 from rocinante.client.connection import ClosingContext, Connection, Options
 lazy from rocinante.client.admin import AdminClient
 lazy from rocinante.client.backends.api import BackendClient
@@ -83,7 +84,7 @@ class CommonClient(ClosingContext):
         action: LinkAction | str,
         *,
         timeout_s: float | None = None,
-        on_step: Callable[[LinkActionResult], None] | None = None,
+        on_step: Callable[[LinkActionResult], object] | None = None,
     ) -> LinkActionResult:
         """Performs an administrative action on the replication link to another datacenter.
 
@@ -95,7 +96,7 @@ class CommonClient(ClosingContext):
 
         Without `timeout_s`, `takeover` and `forget` run until they are complete. They report their progress to
         `on_step`. Raises NotFound or FailedPrecondition."""
-        return control_link(self._connection, datacenter, action, timeout_s, on_step)
+        return control_link(self._connection, datacenter, action, timeout_s, adapt_callback(on_step, "on_step"))
 
 
 class Client(CommonClient):

@@ -20,7 +20,7 @@ CONTROL_LINK: Final = ClientMethod(
 LIST_CONFLICTS: Final = ClientMethod(
     "/rocinante.v1.Link/Conflicts", link_pb2.KeyConflictsRequest, link_pb2.KeyConflictsResponse
 )
-_ProgressCallback = Callable[[LinkActionResult], None]
+_ProgressCallback = Callable[[LinkActionResult], object]
 _NON_RETRIED_ACTIONS: Final = frozenset({LinkAction.TAKEOVER, LinkAction.FORGET})
 """Actions that are not retried after a lost response. A retry would be harmless, but would report that no flows were
 affected."""

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from rocinante.client import constants
 from rocinante.client.blocking_primitives import run_in_background
+from rocinante.client.callbacks import adapt_callback
 from rocinante.client.cluster import ClusterClient
 from rocinante.client.connection import Connection
 from rocinante.client.constants import MIRROR_BYTES_MAX
@@ -428,7 +429,7 @@ class CommonFlows:
         *,
         origin: str = "",
         everything: bool = False,
-        on_progress: Callable[[DeleteProgress], None] | None = None,
+        on_progress: Callable[[DeleteProgress], object] | None = None,
         timeout_s: float | None = None,
         **conditions: Unpack[FlowConditions],
     ) -> DeleteFlowsResult:
@@ -446,13 +447,14 @@ class CommonFlows:
         if flow_filter.origin:
             raise InvalidArgument("selection.origin", "is not allowed here: use the `origin` argument")
         request = flow_pb2.DeleteFlowsRequest(filter=flow_filter, origin=origin, all=everything)
+        report_progress = adapt_callback(on_progress, "on_progress")
         deleted = index = scanned = 0
         while True:
             response = self._connection.read(FLOW_DELETE, request, timeout_s)
             deleted, index = deleted + response.deleted, max(index, response.index)
             scanned += response.looked_at
-            if on_progress is not None:
-                on_progress(DeleteProgress(deleted, scanned, response.places))
+            if report_progress is not None:
+                report_progress(DeleteProgress(deleted, scanned, response.places))
             if not response.cursor:
                 return DeleteFlowsResult(deleted, index)
             request.cursor = response.cursor
@@ -570,7 +572,7 @@ class FlowTableClient(CommonFlows):
             bytes_max=bytes_max,
             when_full=when_full,
             timeout_s=timeout_s,
-            on_batch=on_batch,
+            on_batch=adapt_callback(on_batch, "on_batch"),
             early=uncommitted,
             when_unavailable=when_unavailable,
             fields=fields,
@@ -581,7 +583,7 @@ class FlowTableClient(CommonFlows):
         flows: FlowSelection | Flow | Iterable[Flow],
         *,
         everything: bool = False,
-        on_progress: Callable[[int], None] | None = None,
+        on_progress: Callable[[int], object] | None = None,
         timeout_s: float | None = None,
     ) -> CutFlowsResult:
         """Terminates connections on all hosts that run the conntrack or IPVS agent. `flows` is a selection, one flow or
@@ -593,6 +595,7 @@ class FlowTableClient(CommonFlows):
         InvalidArgument, Unavailable or OutcomeUnknown. Connections that were cut before an error stay cut."""
         # Each connection's record is overwritten with a marker record (flows/extensions.py), which makes the gateways'
         # agents delete the connection from the kernel. Nodes of every version accept these records.
+        report_progress = adapt_callback(on_progress, "on_progress")
         cut = index = cut_ms = 0
         seen: set[bytes] = set()
         matches = _find_flows_to_cut(self, flows, everything, timeout_s)
@@ -608,8 +611,8 @@ class FlowTableClient(CommonFlows):
             if count:
                 index = self.put(batch, timeout_s=timeout_s).index
                 cut += count
-                if on_progress is not None:
-                    on_progress(cut)
+                if report_progress is not None:
+                    report_progress(cut)
         return CutFlowsResult(cut, index, _count_gateways(self, timeout_s))
 
     def watch(
@@ -679,7 +682,7 @@ class FlowTableClient(CommonFlows):
             self._connection,
             selected(selection, conditions),
             bytes_max=bytes_max,
-            on_change=on_change,
+            on_change=adapt_callback(on_change, "on_change"),
             timeout_s=timeout_s,
             **({"shared": shared} if shared else {"columns_only": columns_only}),
         )

@@ -7,6 +7,7 @@ from enum import IntEnum
 from typing import Any
 
 from rocinante.client import atfork
+from rocinante.client.callbacks import adapt_callback
 from rocinante.client.connection import Connection
 from rocinante.client.constants import CLIENT_RANGE_PAGE_KEYS, LOCK_TTL_S, MIRROR_BYTES_MAX
 from rocinante.client.key_events import KvEvent
@@ -257,6 +258,7 @@ class KvClient:
         - `wait_s`: how long `with` waits for the lock before it raises Unavailable. None waits indefinitely.
         - `on_lost`: called in another thread if the holder may have lost the lock.
         """
+        on_lost = adapt_callback(on_lost, "on_lost")
         with atfork.fork_guard:
             return DistributedLock(self._connection, self, name, ttl=ttl, wait_s=wait_s, on_lost=on_lost)
 
@@ -315,6 +317,7 @@ class KvClient:
         compacted before the mirror received them, it is called only for the last change of each key.
 
         Raises InvalidArgument, Unavailable, or ResourceExhausted if the keys exceed `bytes_max`."""
+        on_change = adapt_callback(on_change, "on_change")
         mirror: KeyMirror = self._get_mirror_class()(
             self._connection, self, prefix, bytes_max=bytes_max, on_change=on_change, timeout_s=timeout_s
         )

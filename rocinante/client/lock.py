@@ -229,8 +229,11 @@ class DistributedLock(ClosingContext):
             interrupt()
         elif self._lease is not None and not self._lease.is_alive:
             logger.warning("lost %s: its lease was not renewed in time", self._display_name)
-            if self._on_lost is not None:
-                self._on_lost()
+            try:
+                if self._on_lost is not None:
+                    self._on_lost()
+            except Exception:  # the thread must go on to revoke the lease, for which `release` waits
+                logger.exception("on_lost callback raised an exception")
 
     def release(self) -> None:
         """Releases the lock to the next client in the queue. Does nothing if the lock was not acquired.

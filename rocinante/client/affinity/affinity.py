@@ -5,8 +5,8 @@
 
 Thread-safe. Looking up a flow in use costs one lock-free dictionary lookup. A flow that is only in the mirror is also
 resolved locally. A new flow waits up to `timeout_s` for the cluster to confirm its claim. After a timeout or error,
-calls stop waiting until the cluster responds in time again. Calls raise only InvalidArgument, Closed, and exceptions
-from `choose`.
+calls stop waiting until the cluster responds in time again. Lookups and claims raise only InvalidArgument, Closed,
+and exceptions from `choose`.
 
 A forked child creates its own table, stream and threads on its first call. Until it is ready, it claims the backends
 that its parent knew instead of choosing new ones."""
@@ -24,7 +24,6 @@ from rocinante.client import atfork, constants
 from rocinante.client.affinity.arguments import (
     BackendLike,
     ConflictCallback,
-    adapt_callback,
     check_name,
     parse_backend,
     parse_flow,
@@ -34,13 +33,15 @@ from rocinante.client.affinity.assignment import AffinityStats, FlowAssignment
 from rocinante.client.affinity.holder import HolderSessions
 from rocinante.client.affinity.reconciler import AssignmentReconciler
 from rocinante.client.affinity.reporter import AffinityReporter
-from rocinante.client.affinity.requests import AffinityRequests
+from rocinante.client.affinity.requests import AffinityRequests, check_write_permission
 from rocinante.client.affinity.state_store import AffinityStateStore
 from rocinante.client.affinity.table import AssignmentTable
 from rocinante.client.affinity.view import AffinityMirror
 from rocinante.client.affinity.workers import AffinityWorkers
 from rocinante.client.blocking_primitives import run_blocking, wait_for_result
+from rocinante.client.callbacks import adapt_callback
 from rocinante.client.connection import ClosingContext, Connection
+from rocinante.client.denials import wait_unless_denied
 from rocinante.client.flow_messages import FlowSelection, pack_flow_key
 from rocinante.client.key_types import Ttl, ttl_to_exact_seconds
 from rocinante.client.retry import CLIENT_CLOSED_MESSAGE, check_timeout
@@ -116,14 +117,14 @@ class FlowAffinity(ClosingContext):
         check_name(name)
         self._connection = connection
         self._selection = resolve_selection(selection, destination, mirror=mirror)
-        self._on_conflict = adapt_callback(on_conflict)
+        self._on_conflict = adapt_callback(on_conflict, "on_conflict")
         self._flows_max = flows_max
         self._bytes_max = bytes_max
         self._wants_mirror = mirror
         self._name = name
         self._env = env
         self._now_s = env.monotonic
-        self._is_closed = False
+        self._is_closed = self._may_write = False
         self._reset_state()
         self._ensure_started()
         atfork.register_fork_reset(self)
@@ -215,11 +216,22 @@ class FlowAffinity(ClosingContext):
 
     def wait(self, timeout_s: float | None = None) -> bool:
         """Waits until the affinity is `ready`, by default for the client's timeout, and returns whether it is. Before
-        that, a known client can get another backend if the cluster responds slowly."""
+        that, a known client can get another backend if the cluster responds slowly.
+
+        Raises Unauthenticated or PermissionDenied if the token may not read and write the selected flows."""
         self._ensure_started()
         if timeout_s == 0:
             return self.ready
-        return self._table.wait_until_ready(self._connection.caller.deadline(timeout_s).timeout_s)
+        deadline = self._connection.caller.deadline(timeout_s)
+        wait_unless_denied(self._wait_until_ready, lambda: self.problem, deadline)
+        if not self.ready:
+            return False
+        if not self._may_write:
+            self._may_write = check_write_permission(self._connection, self._selection, deadline)
+        return True
+
+    def _wait_until_ready(self, timeout_s: float) -> bool:
+        return self._table.wait_until_ready(timeout_s) or self._is_closed
 
     @property
     def age_s(self) -> float:

@@ -70,6 +70,11 @@ class AgentAffinity(FlowAffinity):
             env=env,
         )
 
+    def wait(self, timeout_s: float | None = None) -> bool:
+        """Raises no error for a rejected token, because the agent serves anyway, and reports that in its status."""
+        self._ensure_started()
+        return self._table.wait_until_ready(timeout_s or 0.0)
+
     def get(self, flow: FlowTuple | str) -> Backend | None:
         """Does not validate a tuple again, because the agent builds all of them with `flows/session.py`."""
         return self.get_by_key(flow.key() if isinstance(flow, FlowTuple) else pack_flow_key(flow))

@@ -1,13 +1,9 @@
 """Validation of the arguments of an affinity and its methods. All functions raise InvalidArgument."""
 
-import asyncio
-import inspect
-import logging
 from collections.abc import Callable
-from concurrent.futures import Future
 from dataclasses import replace
 from functools import lru_cache
-from typing import Any, Final
+from typing import Final
 
 from rocinante.client import constants
 from rocinante.client.affinity.assignment import AffinityConflict
@@ -18,7 +14,6 @@ from rocinante.flows import Backend, FlowError, FlowTuple
 from rocinante.flows.key import ADDRESS_BYTES, BACKEND_NAME_HINT
 from rocinante.flows.record import U16_MAX, coerce_backend
 
-logger = logging.getLogger(__name__)
 BackendLike = Backend | str | tuple[str, int]
 ConflictCallback = Callable[[AffinityConflict], object]
 
@@ -77,32 +72,3 @@ def resolve_selection(
     if selection.address or (selection.port and service.port):
         raise InvalidArgument("destination", "cannot be combined with another address or port")
     return replace(selection, address=service.host, port=service.port or selection.port)
-
-
-def adapt_callback(callback: ConflictCallback | None) -> ConflictCallback | None:
-    """Returns a function that calls `callback`, and runs a coroutine that it returns in the current event loop."""
-    if callback is None:
-        return None
-    if not callable(callback):
-        raise InvalidArgument("on_conflict", f"must be a function, not {type(callback).__name__}")
-    try:
-        loop = asyncio.get_running_loop()
-    except RuntimeError:
-        if inspect.iscoroutinefunction(callback):
-            problem = "is a coroutine function: create the affinity inside the event loop that should run it"
-            raise InvalidArgument("on_conflict", problem) from None
-        return callback
-    running: set[Future[Any]] = set()  # an event loop holds only weak references to its tasks
-
-    def finish(future: Future[Any]) -> None:
-        running.discard(future)
-        if not future.cancelled() and (error := future.exception()) is not None:
-            logger.error("on_conflict callback raised an exception", exc_info=error)
-
-    def call(conflict: AffinityConflict) -> None:
-        if inspect.iscoroutine(result := callback(conflict)):
-            future = asyncio.run_coroutine_threadsafe(result, loop)
-            running.add(future)
-            future.add_done_callback(finish)
-
-    return call

@@ -5,6 +5,8 @@ decision, so that it loses to later ones. All requests ask a returning cluster t
 caught up."""
 
 from collections.abc import Callable, Iterator, Sequence
+from ipaddress import IPV6LENGTH, ip_network
+from socket import IPPROTO_UDP
 from typing import Final, NamedTuple
 
 from rocinante.client.affinity.assignment import FlowAssignment
@@ -15,12 +17,16 @@ from rocinante.client.affinity.stored import StoredAssignment, parse_lookup
 from rocinante.client.affinity.table import AssignmentTable
 from rocinante.client.connection import Connection
 from rocinante.client.constants import AFFINITY_REQUEST_TIMEOUT_S
+from rocinante.client.denials import raise_denial
 from rocinante.client.flow_lookup import FlowLookupResult
-from rocinante.client.flow_messages import FLOW_DELETE, FLOW_GET, FLOW_UPDATE
+from rocinante.client.flow_messages import FLOW_DELETE, FLOW_GET, FLOW_UPDATE, FlowSelection, selection_to_pb
 from rocinante.client.flow_write_stream import FlowWrite, FlowWriteStream
 from rocinante.client.replication_wait import FLOW_WAIT_APPLIED
+from rocinante.client.retry import Deadline
 from rocinante.client.session import SessionTracker
-from rocinante.flows import Backend, FlowRecord, encode_batch
+from rocinante.errors import RocinanteError
+from rocinante.flows import Backend, FlowRecord, FlowTuple, encode_batch
+from rocinante.flows.session import SESSION_ZONE, parse_service_address, session_flow
 from rocinante.pb.v1.flow_pb2 import (
     DeleteFlowsRequest,
     DeleteFlowsResponse,
@@ -228,3 +234,22 @@ class AffinityRequests:
         request = encode_update([(assignment, None) for assignment in group], encode_options(options, lifetime_s))
         write = FlowWrite(FLOW_UPDATE, request, timeout_s)
         return self.finish_update(PreparedUpdate(write, group, lifetime_s, self._now_s()))
+
+
+def check_write_permission(connection: Connection, selection: FlowSelection, deadline: Deadline) -> bool:
+    """Sends a write that changes nothing, for a flow that needs the same permission as the selected ones. Returns
+    False if the cluster does not respond. Raises Unauthenticated and PermissionDenied."""
+    flow = FlowTuple(selection.zone or 0, IPPROTO_UDP, bytes(4), 1, bytes(4), 1)
+    flow_filter = selection_to_pb(selection)
+    if flow_filter is not None and flow_filter.address and selection.zone in (None, SESSION_ZONE):
+        packed = ip_network(flow_filter.address[0], strict=False).network_address.packed
+        if len(packed) == IPV6LENGTH // 8 and parse_service_address(packed):
+            flow = session_flow("any", "key")._replace(destination=packed)
+    (batch,) = encode_batch([FlowRecord(flow)])
+    request = UpdateFlowsRequest(batch=batch, if_backend=_IMPOSSIBLE_BACKEND, fields=["deadline_ms"], ttl_ms=1)
+    try:
+        connection.read(FLOW_UPDATE, request, deadline, is_once=True)
+    except RocinanteError as error:
+        raise_denial(error)
+        return False
+    return True

@@ -46,8 +46,8 @@ class FlowWatch(AsyncWatch[FlowChange]):
 
 
 class FlowMirror(AsyncCloseMixin, flow_mirror.FlowMirror):  # type: ignore[misc]  # `close` and `wait` are coroutines here
-    """Asynchronous version of `rocinante.client.FlowMirror`. `on_change` runs on the mirror's thread, not in the event
-    loop."""
+    """Asynchronous version of `rocinante.client.FlowMirror`. `on_change` runs in the event loop if it is a coroutine
+    function, and otherwise on the mirror's thread."""
 
     async def wait(  # type: ignore[override]
         self, written: int | PutFlowsResult | DeleteFlowsResult = 0, *, timeout_s: float | None = None

@@ -29,8 +29,8 @@ class KvWatch(AsyncWatch[KvEvent]):
 
 
 class KeyMirror(AsyncCloseMixin, key_mirror.KeyMirror):  # type: ignore[misc]
-    """Asynchronous version of `rocinante.client.KeyMirror`. `on_change` runs on the mirror's thread, not in the event
-    loop."""
+    """Asynchronous version of `rocinante.client.KeyMirror`. `on_change` runs in the event loop if it is a coroutine
+    function, and otherwise on the mirror's thread."""
 
     async def wait(  # type: ignore[override]
         self, written: int | PutResult | DeleteResult | TxnResult = 0, *, timeout_s: float | None = None
@@ -53,8 +53,8 @@ class KvWithAsyncMirror(kv.KvClient):
 
 
 class AsyncLock(AsyncContextWrapper):
-    """Asynchronous version of the distributed lock from `client.kv.lock`. `on_lost` runs on another thread, not in the
-    event loop."""
+    """Asynchronous version of the distributed lock from `client.kv.lock`. `on_lost` runs in the event loop if it is a
+    coroutine function, and otherwise on another thread."""
 
     _wrapped: lock.DistributedLock
     acquire = wrap_blocking(lock.DistributedLock.acquire)
