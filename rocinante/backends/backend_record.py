@@ -1,5 +1,6 @@
 """What an agent knows about one backend of a service. Only `BackendPool` changes a record."""
 
+import errno
 import math
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -40,6 +41,8 @@ class CheckResult(NamedTuple):
 
 
 PASSED: Final = CheckResult(CheckOutcome.PASSED)
+LOCAL_ERRNOS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL)
+"""The errors of a check whose outcome is `UNKNOWN`."""
 
 
 class Membership(Enum):

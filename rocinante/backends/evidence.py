@@ -287,11 +287,10 @@ class ServiceEvidence:
 
 
 def list_absent(service: ServiceIndex, now_ms: int) -> Iterator[str]:
-    """Yields the agents that have been silent or stopped for longer than a restart takes."""
+    """Yields the balancers that have been silent or stopped for longer than a restart takes."""
     for instance in sorted(service.inactive):
         balancer = service.balancers[instance]
-        is_awaited = balancer.report.kind != PYTHON_BALANCER and not service.is_evacuated(balancer)
-        if is_awaited and now_ms - balancer.updated_ms >= REPORT_SILENT_MS:
+        if not service.is_evacuated(balancer) and now_ms - balancer.updated_ms >= REPORT_SILENT_MS:
             yield _describe_absence(balancer, now_ms)
 
 

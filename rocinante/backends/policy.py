@@ -1,7 +1,7 @@
 """Decides for every kind of balancer which backends get new sessions, and which lose theirs. Only reads the pool.
 
 The affinity agent asks for each request, and a kernel balancer through `flow_planner.py`. HAProxy's agent and a Python
-balancer run no checks, and call `plan_from_view`."""
+balancer call `plan_from_view`."""
 
 import math
 from collections.abc import Collection, Container, Iterable
@@ -157,11 +157,13 @@ def find_loss(pool: BackendPool, record: BackendRecord, now_s: float) -> Loss:
     return Loss.NONE
 
 
-def plan_from_view(view: ServiceView, backends: Collection[str]) -> BackendPlan:
-    """Returns the plan of a balancer that has these backends, and runs no checks."""
-    pool = BackendPool.from_view(view, backends)
+def plan_from_view(
+    view: ServiceView, backends: Collection[str], checked: BackendPool | None = None, now_s: float = 0.0
+) -> BackendPlan:
+    """Returns the plan of a balancer that has these backends. `checked` has the results of its own checks, if any."""
+    pool = BackendPool.from_view(view, backends, checked)
     targets = tuple(record.address for record in _list_targets(pool))
-    ending = frozenset(map(str, find_ending(pool, 0.0).all))
+    ending = frozenset(map(str, find_ending(pool, now_s).all))
     self_drained = dict.fromkeys(sorted(view.verdict.self_drained.difference(targets)), BackendState.DRAINING)
     return BackendPlan(targets, ending, self_drained | dict(view.states))
 

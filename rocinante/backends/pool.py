@@ -117,8 +117,8 @@ class BackendPool:
         self._awaited_until_s: dict[Backend, float] = {}
 
     @classmethod
-    def from_view(cls, view: ServiceView, listed: Iterable[str]) -> BackendPool:
-        """Returns the pool of a balancer that runs no checks, and so takes each backend's health from the verdict."""
+    def from_view(cls, view: ServiceView, listed: Iterable[str], checked: BackendPool | None = None) -> BackendPool:
+        """Returns a pool that takes each backend's health from the verdict, unless `checked` has a result for it."""
         pool = cls(ServiceConfig("", ()))
         verdict = view.verdict if view.is_current else ServiceVerdict()
         memberships = dict.fromkeys(listed, Membership.LISTED)
@@ -134,6 +134,10 @@ class BackendPool:
             if record.verdict.is_down:
                 record.failure = Failure(CheckOutcome.UNKNOWN, "", 0.0, 0, -math.inf, False, dead_since_s=0.0)
         pool.apply_states(parse_address_keys(view.states))
+        if checked is not None:
+            pool._records |= {key: item for key, item in checked.records.items() if item.health is not Health.UNCHECKED}
+            pool.is_connected, pool._is_alone = checked.is_connected, checked._is_alone
+            pool.self_drained = checked.self_drained
         return pool
 
     @property
@@ -249,6 +253,10 @@ class BackendPool:
             if not config.allows_guest(guest.backend):
                 self._records.pop(guest.backend).is_removed = True
         self.listed = self.list_records(Membership.LISTED)
+
+    def forget(self, backend: Backend) -> None:
+        """Drops a backend and its health at once. It is for a balancer that stores no listings."""
+        del self._records[backend]
 
     def _forget_history(self, record: BackendRecord) -> None:
         """Treats a reused address like a new one. A current failure stays until a check passes, because the sessions of
@@ -381,6 +389,18 @@ class BackendPool:
         if self.config.check is None:
             return []
         return [item.backend for item in self._list_enabled() if item.is_newly_enabled and item.health is Health.UP]
+
+    def follow_verdict(self, view: ServiceView, instance: int) -> list[Backend]:
+        """Applies a view's verdict at the observer `instance`. Returns the backends to check now."""
+        if not view.is_current:
+            self.record_disconnection()
+            return []
+        verdict = view.verdict
+        is_alone, is_partitioned = verdict.sole_observer == instance, verdict.is_partitioned
+        due = self.apply_verdicts(
+            parse_address_keys(verdict.backends), is_alone=is_alone, is_partitioned=is_partitioned
+        )
+        return due + self.apply_self_drains(parse_address_keys(dict.fromkeys(verdict.self_drained)))
 
     def apply_verdicts(
         self, verdicts: Mapping[Backend, BackendVerdict], *, is_alone: bool, is_partitioned: bool = False

@@ -76,7 +76,7 @@ class BackendIntent(NamedTuple):
 
 
 class BalancerIdentity(NamedTuple):
-    """The fields by which a report names its process. A Python balancer has only a random `instance`."""
+    """The fields by which a report names its process."""
 
     instance: int
     """The same for all processes of an agent, for as long as its proxy's connections can exist."""

@@ -114,7 +114,7 @@ def _is_replaced(hosts: HostIndex, service: str, old: Balancer) -> bool:
 
 
 def _is_clone(new: BalancerProcess, old: BalancerReport) -> bool:
-    """Returns whether two hosts have only their name in common. A Python balancer reports nothing else."""
+    """Returns whether two hosts have only their name in common."""
     has_marks = bool(new.host_marks and old.host_marks)
     return has_marks and new.instance != old.instance and set(new.host_marks).isdisjoint(old.host_marks)
 

@@ -179,5 +179,7 @@ BACKEND_STATUS_PAUSE_FACTOR: Final = 4
 BACKEND_REPORT_PAUSE_S: Final = 0.05
 """Minimum time between two reports, so that the results of one round of checks share a write."""
 BACKEND_RETRY_S: Final = 0.5
-BACKEND_FORGET_AFTER_S: Final = 60.0
-"""Silence after which the leader forgets a Python balancer, whose report no later process replaces."""
+BACKEND_CHECK_INTERVAL_S: Final = 1.0
+BACKEND_CHECK_INTERVAL_S_MAX: Final = 3_600.0
+BACKEND_RESULT_LIFETIME_S: Final = 30.0
+"""Time for which the result of a Python balancer's check counts, or three intervals if that is longer."""

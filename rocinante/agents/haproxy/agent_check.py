@@ -27,7 +27,6 @@ from rocinante.agents.haproxy.metrics import DeduplicatingLogger
 from rocinante.agents.haproxy.server_states import ServerStateFiles
 from rocinante.agents.haproxy.service_responder import DrainOptions, SavedServers, ServiceResponder
 from rocinante.agents.haproxy.unreported_services import UnreportedServices
-from rocinante.agents.instance import derive_identity
 from rocinante.agents.proxy_sockets import ProxySocketTable, identify_caller
 from rocinante.agents.socket_table import Connections, describe_query_error
 from rocinante.agents.state_file import AgentStateStorage
@@ -36,6 +35,7 @@ from rocinante.backends.constants import BACKEND_LINK_LAG_MS_MAX
 from rocinante.backends.records import parse_backend_address
 from rocinante.backends.settings import RemoteProxy
 from rocinante.client import Client
+from rocinante.client.backends.identity import derive_identity
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.flows import Backend
 from rocinante.flows.session import abbreviate_service

@@ -20,12 +20,11 @@ from rocinante.agents.services import constants
 from rocinante.agents.services.backend_tls import describe_tls_error
 from rocinante.agents.services.check_http2 import Http2Check
 from rocinante.agents.socket_table import exclude_socket
-from rocinante.backends.backend_record import PASSED, CheckOutcome, CheckResult
+from rocinante.backends.backend_record import LOCAL_ERRNOS, PASSED, CheckOutcome, CheckResult
 from rocinante.backends.settings import HealthCheckConfig, Protocol
 from rocinante.flows import Backend
 from rocinante.limits import KIB
 
-_LOCAL_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL)
 _STATUS_LINE: Final = re.compile(rb"HTTP/1\.\d (\d{3})\s")
 _HEAD_BYTES_MAX: Final = 64 * KIB
 _BODY_BYTES_MAX: Final = 256 * KIB
@@ -147,7 +146,7 @@ async def check_backend(
     except PermissionError:  # "permission denied" would suggest a wrong token or user
         return CheckResult(outcome, "prohibited by a route or a firewall")
     except OSError as error:
-        if error.errno in _LOCAL_ERRORS:
+        if error.errno in LOCAL_ERRNOS:
             outcome = CheckOutcome.UNKNOWN
         elif error.errno == errno.ECONNREFUSED:
             outcome = CheckOutcome.REFUSED

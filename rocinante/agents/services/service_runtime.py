@@ -5,7 +5,6 @@ from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from rocinante.agents.instance import derive_identity
 from rocinante.agents.services import constants
 from rocinante.agents.services.backend_monitor import BackendMonitor
 from rocinante.agents.services.health_check import CheckPacer
@@ -14,6 +13,7 @@ from rocinante.agents.services.session_store import AffinitySettings, SessionSto
 from rocinante.agents.services.shared_status import KernelRules
 from rocinante.backends.settings import ServiceConfig
 from rocinante.client import Client
+from rocinante.client.backends.identity import derive_identity
 from rocinante.net.resolver import HostResolver
 
 

@@ -154,13 +154,7 @@ class SharedStatus:
             self._on_states()
             if self._find_group_to_rely_on(compute_check_group(self._pool)) is None:
                 self._check(self._pool.list_unverified())
-        if view.is_current:
-            is_alone, is_partitioned = view.verdict.sole_observer == self._instance, view.verdict.is_partitioned
-            verdicts = parse_address_keys(view.verdict.backends)
-            self._check(self._pool.apply_verdicts(verdicts, is_alone=is_alone, is_partitioned=is_partitioned))
-            self._check(self._pool.apply_self_drains(parse_address_keys(dict.fromkeys(view.verdict.self_drained))))
-        else:
-            self._pool.record_disconnection()
+        self._check(self._pool.follow_verdict(view, self._instance))
         self.publish()
 
     def refresh(self) -> None:

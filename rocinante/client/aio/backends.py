@@ -18,6 +18,7 @@ class BackendTracker(AsyncContextWrapper):
     gets_new_sessions = wrap_nonblocking(tracker.BackendTracker.gets_new_sessions)
     keeps_sessions = wrap_nonblocking(tracker.BackendTracker.keeps_sessions)
     set_session_count = wrap_nonblocking(tracker.BackendTracker.set_session_count)
+    report_health = wrap_nonblocking(tracker.BackendTracker.report_health)
     connection = wrap_nonblocking(tracker.BackendTracker.connection)
     set_backends = wrap_nonblocking(tracker.BackendTracker.set_backends)
     wait = wrap_blocking(tracker.BackendTracker.wait)

@@ -1,10 +1,12 @@
 """`client.backends`: lists the application's backends, and drains, disables and enables them."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from rocinante.client.backends.moves import move_traffic
 from rocinante.client.connection import Connection
+from rocinante.client.constants import BACKEND_CHECK_INTERVAL_S
+from rocinante.client.key_types import Ttl
 from rocinante.client.methods import ClientMethod
 from rocinante.errors import InvalidArgument
 from rocinante.formats.backends import BackendChanges, BackendState, ServiceStatus
@@ -159,11 +161,25 @@ class BackendClient(CommonBackends):
     """The API for the state and health of the application's backends (`client.backends`)."""
 
     def track(
-        self, service: str, backends: Iterable[Backend | str], *, counts_connections: bool = False
+        self,
+        service: str,
+        backends: Iterable[Backend | str],
+        *,
+        counts_connections: bool = False,
+        check: Callable[[Backend], object] | None = None,
+        check_interval_s: float = BACKEND_CHECK_INTERVAL_S,
+        forget_after: Ttl | None = None,
     ) -> BackendTracker:
         """Returns a local copy of the states of a service's backends, and registers this process as a balancer that
         uses `backends`. Does not wait for the cluster. Close the result, or use it as a context manager.
 
-        With `counts_connections`, the process must wrap every connection to a backend in `BackendTracker.connection`,
-        and drains wait for those connections."""
-        return BackendTracker(self._connection, service, backends, counts_connections)
+        - `counts_connections`: the process must wrap every connection to a backend in `BackendTracker.connection`,
+          and drains wait for those connections.
+        - `check`: called with each backend every `check_interval_s`, in a thread, or in the current event loop if it is
+          a coroutine function. It fails if it returns False, raises an exception, or takes longer than that interval.
+          The results count like an agent's, in all datacenters.
+        - `forget_after`: the time for which this balancer blocks drains once it is silent, as after a crash without a
+          restart. The default is a week."""
+        return BackendTracker(
+            self._connection, service, backends, counts_connections, check, check_interval_s, forget_after
+        )

@@ -117,6 +117,10 @@ class StatusFollower:
             on_change=self._note_change,
         )
 
+    @property
+    def problem(self) -> RocinanteError | None:
+        return self._mirror.problem
+
     def start(self) -> None:
         self._loop.add(self)
 

@@ -27,6 +27,7 @@ from rocinante.backends.records import (
 from rocinante.backends.votes import BackendEntry, Vote
 from rocinante.client import constants
 from rocinante.client.affinity.reporter import seconds_until_report
+from rocinante.client.blocking_primitives import TaskAwareEvent
 from rocinante.client.connection import Connection
 from rocinante.client.denials import describe_service_denial
 from rocinante.client.flows import FlowTableClient
@@ -53,8 +54,8 @@ _Writes = Generator[_Write]
 
 
 class StatusPublisher:
-    """An agent's next process has the same `instance`, so the report bridges a restart. After a crash it stays for
-    days, because the proxy may still have users."""
+    """A balancer's next process has the same `instance`, so the report bridges a restart. After a crash it stays for
+    days, because the host may still have users."""
 
     def __init__(self, connection: Connection, service: str, kind: str, identity: BalancerIdentity) -> None:
         self._connection = connection
@@ -84,6 +85,9 @@ class StatusPublisher:
         """Why the last write failed, or ""."""
         self.denial = ""
         """The permission for which it failed, or ""."""
+        self.error: RocinanteError | None = None
+        self.first_write = TaskAwareEvent()
+        """Set when the first write has succeeded or failed."""
         self._loop = _LOOPS.get(connection.caller)
         self._loop.add(self)
 
@@ -176,15 +180,17 @@ class StatusPublisher:
             self._record_failure(error)
         else:
             self.problem = self.denial = ""
+            self.error = None
             if is_repetition or self._skipped != report.skipped_repetitions:
                 self._skipped = report.skipped_repetitions
                 self._repeat_s = time.monotonic() + seconds_until_report(report.instance, self._skipped)
             self._paused_until_s = time.monotonic() + constants.BACKEND_REPORT_PAUSE_S
+        self.first_write.set()
 
     def _record_failure(self, error: RocinanteError) -> None:
         if not (self.problem or self._is_stopped):
             logger.warning("cannot report the backends of %s: %s", self._header.service, error.message)
-        self.problem = error.message
+        self.problem, self.error = error.message, error
         self.denial = describe_service_denial(self._header.service, error)
         self._written_votes = None
         self._repeat_s = 0.0

@@ -11,17 +11,17 @@ import pytest
 
 from rocinante.cli.main import run
 from rocinante.client import Client
-from rocinante.client.constants import BACKEND_FORGET_AFTER_S
 from rocinante.server.monitoring.constants import STARTUP_GRACE_MS
 from tests.support.cluster import Cluster
 from tests.support.polling import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.exclusive]
 
-BALANCER = """
+FORGET_AFTER_S = 40
+BALANCER = f"""
 import sys
 from rocinante.client import Client
-with Client(sys.argv[1:]) as client, client.backends.track("shop", ["10.0.0.5:80"]):
+with Client(sys.argv[1:]) as client, client.backends.track("shop", ["10.0.0.5:80"], forget_after={FORGET_AFTER_S}):
     sys.stdin.read()
 """
 
@@ -76,7 +76,7 @@ def test_service_whose_balancers_were_killed_stays_a_problem_until_it_is_forgott
 
     def is_overdue():
         ages = re.findall(r"silent for (\d+) (s|min)", run_cli("failover", "status"))
-        return any(unit == "min" or int(age) > BACKEND_FORGET_AFTER_S + 5 for age, unit in ages)
+        return any(unit == "min" or int(age) > FORGET_AFTER_S + 5 for age, unit in ages)
 
     with ExitStack() as stack, Client(cluster.endpoints()) as client:
         tracker = stack.enter_context(client.backends.track("retired", ["10.0.0.6:80"]))

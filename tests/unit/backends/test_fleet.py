@@ -4,10 +4,10 @@ from unittest import mock
 
 import pytest
 
-from rocinante.agents import instance
-from rocinante.agents.instance import HostFacts
 from rocinante.backends.records import HAPROXY_AGENT, BalancerReport, encode_report
 from rocinante.backends.votes import Loss
+from rocinante.client.backends import identity as host_identity
+from rocinante.client.backends.identity import HostFacts
 from rocinante.errors import FailedPrecondition
 from rocinante.flows.session import StatusKind
 from rocinante.formats.backends import BackendHealth, BackendState
@@ -22,8 +22,8 @@ CLONE = HOST._replace(namespace="boot 3", addresses=("192.0.2.2", "02:00:00:00:0
 
 
 def identify(host, listener="127.0.0.1:8082"):
-    with mock.patch.object(instance, "read_host_facts", return_value=host):
-        return instance.derive_identity([listener])
+    with mock.patch.object(host_identity, "read_host_facts", return_value=host):
+        return host_identity.derive_identity([listener])
 
 
 @pytest.fixture

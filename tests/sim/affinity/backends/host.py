@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from rocinante.agents.affinity.agent import AffinityAgent, AffinityAgentOptions
-from rocinante.agents.instance import HostFacts
 from rocinante.backends.backend_record import CheckOutcome, CheckResult
 from rocinante.backends.settings import HealthCheckConfig
+from rocinante.client.backends.identity import HostFacts
 from rocinante.net.http1 import HttpReply, HttpRequest
 from tests.sim.affinity.backends.periods import Periods
 from tests.sim.affinity.backends.plan import PORT, SERVICE

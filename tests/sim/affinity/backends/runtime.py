@@ -24,12 +24,13 @@ import pytest
 from greenlet import getcurrent
 
 import rocinante.agents.affinity.agent
-import rocinante.client.backends.api  # noqa: F401  # the modules must be loaded before they are patched
+import rocinante.client.backends.tracker  # noqa: F401  # the modules must be loaded before they are patched
 from rocinante.agents.balancer.synchronizer import DataPlaneSynchronizer
 from rocinante.agents.services import constants as agent_constants
 from rocinante.client import Client, blocking_primitives
 from rocinante.client.affinity.agent_affinity import AgentAffinity
 from rocinante.client.aio.bridge import ClientGreenlet
+from rocinante.client.backends.identity import derive_identity
 from rocinante.runtime_env import RuntimeEnv
 from tests.sim.affinity.fleet import SimConnection
 from tests.sim.affinity.process import SimThread, sleep
@@ -39,7 +40,7 @@ from tests.sim.scheduler import EPOCH_NS, EventHandle, Scheduler, current_host
 
 _PATCHED_PACKAGES: Final = (
     "rocinante.client.",
-    *(f"rocinante.agents.{name}" for name in ("affinity.", "balancer.", "haproxy.", "instance", "services.")),
+    *(f"rocinante.agents.{name}" for name in ("affinity.", "balancer.", "haproxy.", "services.")),
 )
 _TICK_S: Final = 1.0
 """Replaces the interval at which an agent looks at its file, to save CPU time."""
@@ -169,6 +170,7 @@ def _build_replacements(scheduler: Scheduler) -> dict[str, object]:
         "AgentAffinity": partial(AgentAffinity, env=env),
         "ProxySocketTable": lambda: current_host().sockets,
         "read_host_facts": lambda: current_host().facts,
+        "ProcessSlot": lambda service: SimpleNamespace(identity=derive_identity([service]), release=list),
         "DataPlaneSynchronizer": partial(DataPlaneSynchronizer, clock=scheduler.monotonic),
         "uvloop": SimpleNamespace(new_event_loop=asyncio.get_running_loop),
         "HostResolver": _HostResolver,

@@ -9,7 +9,7 @@ from tests.sim.affinity.balancers.lab import DRAIN_S_MAX, Lab
 
 _SILENT_S = 40
 _ABANDONED_S = 70
-"""The time after which HAProxy's agent drops a service, and the report of a crashed Python balancer expires."""
+"""The time after which HAProxy's agent drops a service."""
 
 
 class Change(NamedTuple):
@@ -62,8 +62,7 @@ class Change(NamedTuple):
     async def replace(self):
         await self.lab.stop(self.host, crashes=True)
         await self._add_similar()
-        if self.host.kind != "python":
-            await self._outlast_host()
+        await self._outlast_host()
         await self._drain(_ABANDONED_S)
 
     async def _outlast_host(self):
@@ -98,7 +97,7 @@ class Change(NamedTuple):
             while not task.done():
                 await lab.expect_wait(self.server, 1, self.service)
             await lab.expect_wait(self.server, 11, self.service)
-        await self._drain(_ABANDONED_S if host.kind == "python" else DRAIN_S_MAX)
+        await self._drain()
 
     async def _drain(self, within_s=DRAIN_S_MAX):
         lab = self.lab

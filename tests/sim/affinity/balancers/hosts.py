@@ -16,6 +16,7 @@ from rocinante.client.backends import tracker
 from tests.sim.affinity.backends.host import ProxyHost
 from tests.sim.affinity.backends.runtime import SimClient
 from tests.sim.affinity.backends.servers import Condition
+from tests.sim.affinity.process import sleep
 from tests.support.gateway_plans import FakeHost
 
 SERVICES = "web", "api"
@@ -128,7 +129,9 @@ class PythonHost(BalancerHost):
         api = SimClient(self.network).backends
         addresses = list(map(str, self._world.servers))
         with mock.patch.multiple(tracker, register_exit_hook=mock.DEFAULT, atfork=mock.DEFAULT):
-            self._trackers = {name: api.track(name, addresses, counts_connections=True) for name in self.services}
+            options = {"counts_connections": True, "forget_after": self.settings.get("forgetAfter")}
+            options |= {"check": self._check} if self.runs_checks else {}
+            self._trackers = {name: api.track(name, addresses, **options) for name in self.services}
         while not self.is_stopping:
             await asyncio.sleep(0.5)
         for item in self._trackers.values():
@@ -140,6 +143,20 @@ class PythonHost(BalancerHost):
 
     def connect(self, service, server):
         return self._trackers[service].connection(server.address)
+
+
+class CheckingPythonHost(PythonHost):
+    """Its check is a function, which has no `rise`, `drainStatus` or `moveAfter`."""
+
+    runs_checks = True
+
+    def _check(self, backend):
+        condition = self._world.get_condition(self, self._world.find_server(str(backend)))
+        if condition is Condition.REFUSING:
+            raise ConnectionRefusedError
+        if condition is Condition.UNREACHABLE:
+            sleep(2)
+        return condition is Condition.HEALTHY
 
 
 class Kernel:
@@ -205,3 +222,4 @@ class KernelHost(BalancerHost):
 
 
 KINDS = {"affinity": AffinityHost, "haproxy": HaproxyHost, "python": PythonHost, "kernel": KernelHost}
+HOSTS = KINDS | {"checking-python": CheckingPythonHost}

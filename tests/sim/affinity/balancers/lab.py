@@ -9,7 +9,7 @@ from random import Random
 from rocinante.client.aio.bridge import run_in_greenlet
 from tests.sim.affinity.backends.plan import Plan
 from tests.sim.affinity.backends.world import World
-from tests.sim.affinity.balancers.hosts import KINDS
+from tests.sim.affinity.balancers.hosts import HOSTS
 from tests.sim.runner import Simulation
 from tests.sim.scheduler import SimulationFailure
 
@@ -42,7 +42,7 @@ class Lab(Simulation):
     async def add_host(self, kind, services=("web",), *, site=0, clone_of=None, **settings):
         world = self.world
         name = f"lb{len(world.hosts) + 1}"
-        host = KINDS[kind](world, name, world.sites[site], world.directory / name)
+        host = HOSTS[kind](world, name, world.sites[site], world.directory / name)
         host.kind = kind
         if clone_of:
             host.facts = host.facts._replace(name=clone_of.facts.name)

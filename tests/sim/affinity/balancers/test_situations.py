@@ -77,7 +77,14 @@ async def add_hosts(lab, kind, observers=0, **settings):
     return host
 
 
-@pytest.mark.parametrize(("name", "kind"), pair_with_kinds(SITUATIONS))
+CHECKS_OF_PYTHON = [
+    pytest.param(name, "checking-python", marks=() if name in ("refuses", "flaps") else pytest.mark.extended)
+    for name, row in SITUATIONS.items()
+    if "self-drain" not in row.steps and not row.settings
+]
+
+
+@pytest.mark.parametrize(("name", "kind"), pair_with_kinds(SITUATIONS) + CHECKS_OF_PYTHON)
 def test_users_get_the_expected_servers(name, kind):
     row = SITUATIONS[name]
 

@@ -21,9 +21,9 @@ from rocinante.agents.conntrack.table_usage import TableUsage, TableUsageMonitor
 from rocinante.agents.gateway.agent import BalancingGatewayAgent
 from rocinante.agents.gateway.announcer import announce_routes
 from rocinante.agents.gateway.constants import ANNOUNCED_ROUTES_TABLE, UPKEEP_TIMEOUT_S
-from rocinante.agents.instance import HostFacts
 from rocinante.backends.backend_record import PASSED, CheckOutcome, CheckResult
 from rocinante.backends.settings import HealthCheckConfig
+from rocinante.client.backends.identity import HostFacts
 from rocinante.flows import Backend
 from tests.sim.affinity.backends.runtime import AgentThread
 from tests.sim.affinity.process import Process, sleep

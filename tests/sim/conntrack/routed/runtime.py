@@ -25,8 +25,8 @@ from rocinante.agents.balancer.synchronizer import DataPlaneSynchronizer
 from rocinante.agents.conntrack.ctnetlink import CtnetlinkClient
 from rocinante.agents.conntrack.table_usage import TableUsage
 from rocinante.agents.gateway.return_check import ReturnPathCheck
-from rocinante.agents.instance import derive_identity
 from rocinante.agents.services.saved_state import StateDatabase
+from rocinante.client.backends.identity import derive_identity
 from tests.sim.affinity.backends.runtime import AgentLoop, AgentThread, LogHandler, override
 from tests.sim.affinity.process import sleep
 from tests.sim.scheduler import EPOCH_NS, Scheduler, current_host
@@ -36,7 +36,7 @@ from .probes import FakeInjector
 from .status import FakeListingStore, FakeStatusMirror
 
 _PATCHED_MODULES: Final = (
-    *(f"rocinante.agents.{name}" for name in ("balancer.", "gateway.", "instance", "services.")),
+    *(f"rocinante.agents.{name}" for name in ("balancer.", "gateway.", "services.")),
     *(f"rocinante.client.{name}" for name in ("backends.", "shared_loop", "affinity.reporter")),
 )
 _UNUSED_TIMERS: Final = ("agents.balancer.constants.DECISION_INTERVAL_S", "backends.constants.RESOLVE_INTERVAL_S")

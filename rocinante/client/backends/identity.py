@@ -1,4 +1,4 @@
-"""Derives the identity under which an agent reports backends.
+"""Derives the identity under which a balancer reports backends.
 
 A report vouches for the sockets of one network namespace, so its ID depends on that and on the kernel's boot ID. It
 survives a crash or a new configuration of the cluster. It needs no file, which a clone would copy. After a reboot, the
@@ -29,7 +29,7 @@ class HostFacts(NamedTuple):
 
 
 def derive_identity(listeners: Iterable[str]) -> BalancerIdentity:
-    """Returns the identity of the agent that listens on `listeners`."""
+    """Returns the identity of the balancer that listens on `listeners`."""
     host = read_host_facts()
     listeners = sorted(listeners)
     machine_id = [] if host.machine_id is None else [host.machine_id.hex()]
