@@ -241,7 +241,7 @@ etcd-alike: setup-dev ## Run differential tests against etcd (SEEDS=500 or ARGS=
 
 go-client: setup-dev ## Build and run the Go example
 	@$(BOOTSTRAP) apt golang-go golang-google-grpc-dev golang-google-protobuf-dev golang-github-golang-protobuf-1-5-dev protobuf-compiler protoc-gen-go protoc-gen-go-grpc
-	$(PY) -m pytest -p no:cacheprovider -m extended tests/integration/client/test_go_example.py $(ARGS)
+	$(PY) -m pytest -p no:cacheprovider -m extended tests/integration/client/test_go_example.py tests/integration/tls/test_examples.py $(ARGS)
 
 ##@ Packaging and deployment
 

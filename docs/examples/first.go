@@ -6,6 +6,10 @@
 //	go mod init first && go get google.golang.org/grpc google.golang.org/protobuf
 //	protoc -I../proto --go_out=. --go-grpc_out=. rocinante/v1/flow.proto rocinante/v1/cluster.proto rocinante/v1/monitoring.proto
 //	go run .
+//
+// A cluster with a secret needs a token with `flows: write`, and its CA:
+//
+//	export ROCINANTE_TOKEN=...; rocinante secret ca > ca.crt; export ROCINANTE_CACERT=ca.crt
 package main
 
 import (
@@ -17,6 +21,8 @@ import (
 	"strings"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/metadata"
 
 	"first/flowpb"
 )
@@ -41,9 +47,18 @@ func main() {
 	if cluster := os.Getenv("ROCINANTE_CLUSTER"); cluster != "" {
 		node, _, _ = strings.Cut(cluster, ",")
 	}
-	connection := must(grpc.Dial(node, grpc.WithInsecure()))
+	security, ctx := grpc.WithInsecure(), context.Background()
+	if token := os.Getenv("ROCINANTE_TOKEN"); token != "" {
+		ca := os.Getenv("ROCINANTE_CACERT")
+		if ca == "" {
+			log.Fatal("a token needs TLS: set ROCINANTE_CACERT to the output of `rocinante secret ca`")
+		}
+		security = grpc.WithTransportCredentials(must(credentials.NewClientTLSFromFile(ca, "")))
+		ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token)
+	}
+	connection := must(grpc.Dial(node, security))
 	defer connection.Close()
-	flows, ctx := flowpb.NewFlowClient(connection), context.Background()
+	flows := flowpb.NewFlowClient(connection)
 
 	flow := &flowpb.Tuple{Protocol: 6, Source: endpoint("192.0.2.1", 41234), Destination: endpoint("198.51.100.7", 443)}
 	record := &flowpb.FlowRecord{Original: flow, Backend: endpoint("10.0.0.5", 8443)}

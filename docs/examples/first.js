@@ -1,6 +1,9 @@
 // Writes a flow over gRPC, reads it, and watches its client's flows. Run it with Node.js 26, from the repository root:
 //   npm install
 //   node docs/examples/first.js
+// A cluster with a secret needs a token with `flows: write`, and its CA:
+//   export ROCINANTE_TOKEN=...; rocinante secret ca > ca.crt; export ROCINANTE_CACERT=ca.crt
+import { readFileSync } from "node:fs";
 import { promisify } from "node:util";
 import grpc from "@grpc/grpc-js";
 import loader from "@grpc/proto-loader";
@@ -10,7 +13,22 @@ const loaderOptions = { includeDirs: ["proto"], keepCase: true, defaults: true, 
 const { Flow } = grpc.loadPackageDefinition(await loader.load("rocinante/v1/flow.proto", loaderOptions)).rocinante.v1;
 const retry = { maxAttempts: 5, initialBackoff: "0.2s", maxBackoff: "2s", backoffMultiplier: 2 };
 const config = { methodConfig: [{ name: [{}], retryPolicy: { ...retry, retryableStatusCodes: ["UNAVAILABLE"] } }] };
-const flows = new Flow(node, grpc.credentials.createInsecure(), { "grpc.service_config": JSON.stringify(config) });
+const options = {
+  "grpc.service_config": JSON.stringify(config),
+  // Node.js refuses an IP address as the name of a TLS server. Every node's certificate also has this name.
+  "grpc.ssl_target_name_override": "localhost",
+};
+
+function readCredentials({ ROCINANTE_TOKEN: token, ROCINANTE_CACERT: ca }) {
+  if (!token) return grpc.credentials.createInsecure();
+  if (!ca) throw new Error("a token needs TLS: set ROCINANTE_CACERT to the output of `rocinante secret ca`");
+  const metadata = new grpc.Metadata();
+  metadata.set("authorization", `Bearer ${token}`);
+  const sendToken = grpc.credentials.createFromMetadataGenerator((_, done) => done(null, metadata));
+  return grpc.credentials.combineChannelCredentials(grpc.credentials.createSsl(readFileSync(ca)), sendToken);
+}
+
+const flows = new Flow(node, readCredentials(process.env), options);
 const put = promisify(flows.Put).bind(flows);
 const get = promisify(flows.Get).bind(flows);
 
