@@ -8,6 +8,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Set
 from ipaddress import ip_address
+from math import inf
 from typing import Final
 
 from rocinante.agents.haproxy import constants
@@ -80,6 +81,8 @@ class StickReplicator:
         self._last_tick_s = self._last_cleanup_s = clock()
         self._last_connected_s = clock()
         """Time of the last tick at which a HAProxy was connected, or else of the agent's start."""
+        self._stalled_until_s = -inf
+        """The end of the last time in which this process did not run for so long that HAProxy gave up on it."""
         self._is_send_scheduled = self._is_draining = False
         self.warning_log, self.peers = DeduplicatingLogger(), HaproxyPeerRegistry(self._saved_acks)
         """`peers` tracks the HAProxy instances that this agent has served."""
@@ -138,10 +141,18 @@ class StickReplicator:
         if peer.disconnected_at_s is not None or peer.startup_kind is HaproxyStartupKind.UNKNOWN:
             peer.backlog_until_s = self.now_s() + constants.BACKLOG_S
         self.writers.drop_peer_updates(peer)
+        self._note_stall()
+        has_missed_updates = 0 < peer.connected_at_s < self._stalled_until_s
         self.peers.mark_connected(peer, session, self.now_s())
+        # Its pushes have no times. As after a restart of the agent, only a comparison shows which are outdated.
+        peer.may_have_restarted |= has_missed_updates
         self.sessions[session] = None
         log.info("%s (%s) connected", name, session.address)
         return peer
+
+    def _note_stall(self) -> None:
+        if (now_s := self.now_s()) - self._last_tick_s > constants.RELOAD_WINDOW_S:
+            self._stalled_until_s = now_s
 
     def _get_peer_location(self, session: HaproxySession) -> str:
         """Returns the location of the session's HAProxy. All agents that serve the same HAProxy derive a matching
@@ -447,6 +458,7 @@ class StickReplicator:
             self._last_connected_s = now_s
         elif self._last_tick_s < self._last_connected_s + constants.DISCONNECTED_GRACE_S <= now_s:
             log.warning(NO_HAPROXY_MESSAGE)
+        self._note_stall()
         self._last_tick_s = now_s
         for session in list(self.sessions):
             session.check_timers(now_s, loop_delay_s)

@@ -1,6 +1,9 @@
 """Tests drains and long connections with real HAProxy processes and agents."""
 
 import csv
+import os
+import re
+import signal
 import socket
 import socketserver
 import threading
@@ -192,6 +195,39 @@ def test_renewal_during_a_partition_does_not_undo_a_move(site, tmp_path, fault):
         sites.heal()
         wait_until(lambda: balancer.table("app")[ADDRESS]["server_key"] == "s2")
         assert get_server("dc1") == get_server("dc2") == {"s2"}
+
+
+def test_updates_from_a_stall_of_the_agent_do_not_undo_a_move(site, client):
+    def get_server():
+        return {entry.values()["server_key"] for entry in client.sticks.list("app") if entry.key == key}
+
+    def count_connections():
+        return int(re.search(r"id=rocinante.*?new_conn=(\d+)", balancer.run_command("show peers"), re.S)[1])
+
+    agent, peer_port = site.start_haproxy_agent(client.endpoints)
+    balancer = site.start_balancer(agent, peer_port, BY_SOURCE.replace("4s", "10m"))
+    key = socket.inet_aton(ADDRESS)
+    site.request(balancer, source="127.0.1.1")
+    wait_until(lambda: list(client.sticks.list()))
+    (entry,) = client.sticks.list("app")
+    agent.kill()  # for 30 s, the first agent would distrust a HAProxy that has just started
+    agent.start()
+    site.request(balancer, source="127.0.1.3")
+    wait_until(lambda: len(list(client.sticks.list("app"))) == 2)
+    connections = count_connections()
+    os.kill(agent.process.pid, signal.SIGSTOP)
+    try:
+        wait_until(lambda: count_connections() > connections)  # HAProxy has given up its connection
+        assert site.request(balancer)[1] != site.addresses[0]
+        wait_until(lambda: int(balancer.table("app")[ADDRESS]["exp"]) < 598_000)
+        moved = StickEntry(key, encode_data(entry.table, {"server_id": 1, "server_key": "s1"}))
+        client.sticks.put(entry.table, [moved])
+    finally:
+        os.kill(agent.process.pid, signal.SIGCONT)
+    site.request(balancer, source="127.0.1.2")
+    wait_until(lambda: len(list(client.sticks.list("app"))) == 4)
+    assert get_server() == {"s1"}
+    wait_until(lambda: balancer.table("app")[ADDRESS]["server_key"] == "s1")
 
 
 def test_agent_without_permission_for_flows_says_so_and_blocks_drains(site, monkeypatch):
