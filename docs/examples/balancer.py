@@ -1,6 +1,7 @@
 """A TCP and UDP round-robin load balancer. All instances of a service send a client to the same backend.
 
-Example: python balancer.py 8080 10.0.0.5:80 10.0.0.6:80. Set ROCINANTE_CLUSTER to select the cluster.
+Example: python balancer.py 8080 10.0.0.5:80 10.0.0.6:80. Set ROCINANTE_CLUSTER to select the cluster, and
+ROCINANTE_TOKEN to a token with `flows: write` if it has a secret.
 
 A client moves only after another backend has accepted its connection or, over UDP, has replied. The list of backends
 applies to new clients, so instances can have different lists during a rollout. A dead UDP backend is detected only
@@ -8,7 +9,8 @@ through ICMP. For UDP on a multihomed host, listen on the address that clients u
 for --ttl can get another backend.
 
 The balancer follows `rocinante backend drain`, `disable` and `enable`, as the service that --name gives. A drain
-waits for its TCP connections and UDP sessions."""
+waits for its TCP connections and UDP sessions. It checks each backend with a TCP connection, and shares the results
+with the other balancers. Pass --no-check if the backends speak only UDP."""
 
 import argparse
 import asyncio
@@ -20,7 +22,7 @@ from collections import Counter
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 from rocinante.client import aio
-from rocinante.errors import InvalidArgument
+from rocinante.errors import InvalidArgument, PermissionDenied, Unauthenticated
 from rocinante.flows import Backend, FlowTuple, parse_endpoint
 
 CONNECT_TIMEOUT_S = 2
@@ -76,7 +78,7 @@ class Balancer:
         return backend
 
     async def look_up(self, flow):
-        """Returns the flow's backend. Moves the flow if that is disabled, or the agents agree that it is down."""
+        """Returns the flow's backend. Moves the flow if that is disabled, or most balancers agree that it is down."""
         backend = await self.affinity.get_or_assign(flow, self.choose)
         if str(backend) not in self.status.get_plan().ending:
             return backend
@@ -174,6 +176,12 @@ class Balancer:
                 assigned = None
 
 
+async def accepts_connections(backend):
+    """The health check. An exception is a failure."""
+    _, writer = await asyncio.open_connection(backend.host, backend.port)
+    writer.close()
+
+
 def udp_socket(peer):
     return socket.socket(
         socket.AF_INET6 if ":" in peer.host else socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
@@ -184,12 +192,14 @@ def endpoint(text):
     return Backend(*parse_endpoint(f"0.0.0.0:{text}" if text.isdecimal() else text, "endpoint", socket.IPPROTO_TCP))
 
 
-async def main(listen, backends, drain, service, name, timeout, ttl):
+async def main(listen, backends, drain, service, name, timeout, ttl, no_check):
     service = service or listen
+    name = name or f"port{service.port}"
+    check = None if no_check else accepts_connections
     async with (
         aio.Client() as client,
         client.flows.affinity(port=service.port, ttl=ttl, timeout_s=timeout) as affinity,
-        client.backends.track(name or f"port{service.port}", backends, counts_connections=True) as status,
+        client.backends.track(name, backends, counts_connections=True, check=check) as status,
     ):
         balancer = Balancer(affinity, status, service, [backend for backend in backends if backend not in drain])
         with udp_socket(listen) as listener:
@@ -212,6 +222,7 @@ if __name__ == "__main__":
     parser.add_argument("--name", help="the service's name in `rocinante backend list` (default: port80 for port 80)")
     parser.add_argument("--timeout", type=float, default=0.5, help="seconds to wait for the cluster (default: 0.5)")
     parser.add_argument("--ttl", type=float, default=600, help="seconds to remember a client (default: 600)")
+    parser.add_argument("--no-check", action="store_true", help="do not check the backends over TCP")
     options = parser.parse_args()
     if options.service and len(options.service.address) > len(options.listen.address):
         parser.error("--service must be IPv4 if the listen address is")
@@ -221,6 +232,8 @@ if __name__ == "__main__":
         asyncio.run(main(**vars(options)))
     except OSError as error:
         sys.exit(f"cannot listen on {options.listen}: {error.strerror}")
+    except (PermissionDenied, Unauthenticated) as error:
+        sys.exit(f"the cluster rejects the token in ROCINANTE_TOKEN: {error}")
     except InvalidArgument as error:
         parser.error(str(error))
     except KeyboardInterrupt:

@@ -181,6 +181,7 @@ class BackendTracker(ClosingContext):
             encode_confirmation(view.intents_digest, is_confirmed=is_confirmed),
             disruptions=view.disruptions,
             check_timeout_s=0.0 if health is None else CHECK_TIMEOUT_S,
+            check_group=0 if health is None else self._instance % 2**32 or 1,  # no other balancer has the same check
             due_s=math.inf if health is None else find_report_due_s(health.pool, now_s),
             counts_connections=self._counts_connections,
             forget_after_s=self._forget_after_s,

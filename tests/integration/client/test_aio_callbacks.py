@@ -12,6 +12,7 @@ import pytest
 from rocinante.client import aio
 from rocinante.client.aio.bridge import AsyncWrapper
 from rocinante.errors import InvalidArgument, RocinanteError
+from rocinante.formats.agents import AgentView
 from rocinante.pb.v1.link_pb2 import ControlLinkResponse
 from rocinante.stick_tables.table import KeyType, StickTable
 from tests.integration.client.flow_helpers import tcp_record
@@ -167,6 +168,10 @@ ARGUMENTS = {
     "revision": 1,
     "ttl": 10,
     "fields": "backend",
+    "order": "bytes",
+    "view": AgentView("haproxy", "lb1"),
+    "endpoint": "127.0.0.1:1",
+    "member": "node1",
 }
 
 
@@ -194,7 +199,10 @@ def test_no_method_blocks_the_event_loop_while_it_retries(blocking_calls):
 
     async def main():
         async with aio.Client(f"127.0.0.1:{free_port()}", timeout_s=0.3) as client:
-            methods = [(api, *item) for api in list_apis(client) for item in list_methods(api) if item[0] != "close"]
+            skipped = "close", "refund"  # the one runs last, and the other never waits
+            methods = [
+                (api, *item) for api in list_apis(client) for item in list_methods(api) if item[0] not in skipped
+            ]
             await asyncio.gather(*(call(*item) for item in methods))
 
     asyncio.run(main())

@@ -51,7 +51,7 @@ def track(monkeypatch):
     """Returns a function that creates a tracker with a fixed view, and a function that returns its next report."""
     for name in ("StatusFollower", "StatusPublisher", "register_exit_hook"):
         monkeypatch.setattr(tracker, name, mock.Mock())
-    monkeypatch.setattr(tracker.BackendTracker, "_report_counts", lambda _: None)
+    monkeypatch.setattr(tracker.BackendTracker, "_run_updates", lambda _: None)
     monkeypatch.setattr("rocinante.backends.constants.CONNECTION_SETTLE_S", 0)
 
     def create(counts_connections, **fields):
