@@ -199,13 +199,19 @@ class _Fleet:
             return
         site.ready.append(member)
         site.filtering += [member] if member.left_out.uninstalled else []
-        for address in () if member.follows_guests else self._listed.difference(_list_own_backends(member)):
+        for address in () if member.follows_guests else self._listed.difference(self._list_servers(member)):
             site.failing[address].append(member)
         if member.status.datacenter in self._facts.link_problems:  # its backends look dead from here if the WAN is down
             return
         # With `failover`, a standby backend has no entry until it is used.
         if not (has_backend or (member.has_failover and self._usable - member.entries.keys())):
             site.stranded.append(member)
+
+    def _list_servers(self, member: Member) -> Iterator[str]:
+        """Yields the backends in a HAProxy's configuration. Its report also has other hosts' unusable ones."""
+        for address, entry in member.entries.items():
+            if not entry.is_guest or entry.stick_servers or (address in self._usable and entry.vote != Vote.ABSTAINING):
+                yield address
 
     def assess(self, loss: _Loss) -> FailoverScenario:
         lost = set(loss.members)
@@ -272,7 +278,7 @@ class _Fleet:
         faults += [f"{item} has no usable backend" for item in _take((site.stranded for site in successors), lost)]
         for address in self._list_used_backends(members) if any(site.failing for site in successors) else ():
             failing = _take((site.failing.get(address, ()) for site in successors), lost, 1)
-            faults += [f"{item} cannot use the backend {address}" for item in failing]
+            faults += [self._describe_unusable(item, address) for item in failing]
         for member in members:
             # Two lazy iterators, because a proxy reads neither, and its service may have thousands of successors.
             remaining = tee(item for site in successors for item in site.ready if item not in lost)
@@ -299,6 +305,10 @@ class _Fleet:
             if entry.vote < Vote.FAILING
             if (entry.flows if member.keeps_connections else not (entry.is_guest or address in self._ending))
         )
+
+    def _describe_unusable(self, member: Member, address: str) -> str:
+        is_missing = not member.follows_guests and address not in self._list_servers(member)
+        return f"{member} cannot use the backend {address}" + ": add it to that HAProxy's configuration" * is_missing
 
     def _explain_gap(self, member: Member) -> str:
         kind = member.status.kind

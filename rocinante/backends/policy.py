@@ -164,8 +164,9 @@ def plan_from_view(
     pool = BackendPool.from_view(view, backends, checked)
     targets = tuple(record.address for record in _list_targets(pool))
     ending = frozenset(map(str, find_ending(pool, now_s).all))
-    self_drained = dict.fromkeys(sorted(view.verdict.self_drained.difference(targets)), BackendState.DRAINING)
-    return BackendPlan(targets, ending, self_drained | dict(view.states))
+    in_file = {record.address for record in pool.list_own() if record.config and record.config.is_draining}
+    drained = dict.fromkeys(sorted((view.verdict.self_drained | in_file).difference(targets)), BackendState.DRAINING)
+    return BackendPlan(targets, ending, drained | dict(view.states))
 
 
 def choose_replacement(pool: BackendPool, seed: bytes, failed: Container[Backend]) -> Backend | None:

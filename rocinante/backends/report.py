@@ -37,6 +37,16 @@ def build_entries(pool: BackendPool, now_s: float, *, is_occasional: bool) -> di
     return entries
 
 
+def add_votes(entries: Mapping[str, BackendEntry], pool: BackendPool, now_s: float) -> dict[str, BackendEntry]:
+    """Returns the entries of a `PlanReport`, completed with the results of the balancer's own checks."""
+    voted = dict(entries)
+    for address, entry in build_entries(pool, now_s, is_occasional=False).items():
+        planned = entries.get(address, entry)
+        is_draining = entry.is_draining or planned.is_draining
+        voted[address] = entry._replace(is_draining=is_draining, connections=planned.connections, owners=planned.owners)
+    return voted
+
+
 def _is_draining(pool: BackendPool, record: BackendRecord) -> bool:
     """Returns whether a backend is meant to keep its sessions and get no new ones, apart from the operator's state."""
     if record.config is None:
@@ -99,7 +109,7 @@ def find_report_due_s(pool: BackendPool, now_s: float) -> float:
 
 
 class PlanReport:
-    """The entries of a balancer that runs no checks. It records its connections in `counter`."""
+    """The entries of a balancer that follows a `BackendPlan`. It records its connections in `counter`."""
 
     def __init__(self) -> None:
         self.counter = ConnectionCounter()

@@ -65,8 +65,7 @@ class BackendEntry(NamedTuple):
     holds_sessions: bool = False
     """Whether it fails, but the observer wants its sessions to stay for now."""
     is_flapping: bool = False
-    """Whether its recovery is unproven. An observer has seen it fail repeatedly, or a HAProxy agent has not reached it
-    since it returned to service."""
+    """Whether its recovery is unproven. The observer has seen it fail repeatedly."""
     is_occasional: bool = False
     """Whether the observer leaves the regular checks to others. Set only with a vote or `drains_itself`."""
     is_late: bool = False

@@ -3,11 +3,14 @@
 import re
 import shlex
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import IO, Final, NamedTuple
 
 from rocinante.agents.affinity.proxy_config import haproxy
+from rocinante.backends.records import parse_backend_address
 from rocinante.backends.settings import ServiceConfig
 from rocinante.errors import ConfigError
+from rocinante.flows import Backend, FlowError
 from rocinante.limits import MIB
 from rocinante.ratelimit.redaction import is_secret_name
 
@@ -63,8 +66,11 @@ def check_site(streams: Iterable[IO[bytes]], services: Collection[ServiceConfig]
     findings = Findings([], [])
     _check_keys(sections, findings)
     for service in services:
-        if not haproxy.explain_unsupported(service):
+        name = haproxy.format_backend_name(service)
+        if not (cause := haproxy.explain_unsupported(service)):
             _check_service(sections, service, findings)
+        elif backend := next((section for section in sections if section.name == name), None):
+            findings.problems.append(f"{backend.place}: {service.name} uses {service.protocol}, {cause}")
     return findings
 
 
@@ -167,8 +173,8 @@ def _check_service(sections: Sequence[Section], service: ServiceConfig, findings
         else:
             findings.warnings.append(f"no file has the backend {name} of `rocinante proxy config haproxy`")
         return
-    expected = _parse_text("", haproxy.render_backends([service]))[-1]
-    if _describe(backend) != _describe(expected):
+    expected = _parse_text("", haproxy.render_backends([service], {service.name: _list_remote_backends(backend)}))
+    if _describe(sections, name) != _describe(expected, name):
         findings.problems.append(f"{backend.place}: {name} differs from the services file: generate it again")
     if not is_selected:
         findings.problems.append(f"{backend.place}: no frontend uses {name}: add `default_backend {name}`")
@@ -178,9 +184,16 @@ def _check_service(sections: Sequence[Section], service: ServiceConfig, findings
             _check_own_backend(section, name, findings)
 
 
-def _describe(backend: Section) -> list[list[str]]:
-    """Omits the addresses of the agent, which a site may have changed."""
-    return [line.words for line in backend.lines if not {"agent-port", "server-state-file-name"} & set(line.words)]
+def _describe(sections: Iterable[Section], name: str) -> list[list[str]]:
+    """Returns the lines of a backend and of its checks, without the local addresses, which a site may have changed."""
+    lines = (line for section in sections if section.name in (name, f"{name}:checks") for line in section.lines)
+    return [line.words for line in lines if {"agent-port", "server-state-file-name", "addr"}.isdisjoint(line.words)]
+
+
+def _list_remote_backends(backend: Section) -> list[Backend]:
+    with suppress(FlowError):
+        return [parse_backend_address(line.words[2]) for line in backend.find("server") if "backup" in line.words[3:]]
+    return []
 
 
 def _list_addresses(section: Section) -> set[str]:

@@ -25,6 +25,7 @@ lazy from rocinante.agents.affinity.proxy_config.options import ProxyOptions
 lazy from rocinante.agents.services.config import load_services
 lazy from rocinante.backends.settings import BackendName, Balance, Protocol, ServiceConfig
 lazy from rocinante.cli import haproxy_check
+lazy from rocinante.cli.remote_backends import query_remote_backends
 
 app = typer.Typer(
     cls=ClusterCliGroup, help="Configure nginx, Caddy, Envoy or HAProxy for sticky sessions.", no_args_is_help=True
@@ -90,6 +91,9 @@ _NoQueueOption = Annotated[
         "nginx: let a UDP service reach backends on any port. Datagrams that arrive during the lookup are then lost.",
     ),
 ]
+_NoRemoteOption = Annotated[
+    bool, option("--no-remote", "HAProxy: omit the backends of linked datacenters, instead of querying the cluster.")
+]
 
 
 @subcommand(
@@ -117,6 +121,7 @@ def generate_config(
     keepalive: _KeepaliveOption = False,
     no_leases: _NoLeasesOption = False,
     no_queue: _NoQueueOption = False,
+    no_remote: _NoRemoteOption = False,
 ) -> None:
     """Generate the configuration with which a proxy uses the affinity agent.
 
@@ -132,6 +137,7 @@ def generate_config(
         ("--keepalive", keepalive, proxy is ProxyKind.CADDY, "to caddy; the other proxies always reuse connections"),
         ("--agent", agent != constants.DEFAULT_LISTEN_ADDRESS, proxy is not ProxyKind.HAPROXY, "to the other proxies"),
         ("--routes-dir", routes_dir, proxy is not ProxyKind.HAPROXY, "to the other proxies"),
+        ("--no-remote", no_remote, proxy is ProxyKind.HAPROXY and not handover, "to haproxy without --handover"),
         ("--upstream", upstream, handover and is_nginx, "to nginx with --handover"),
         ("--handover", handover, not (part or routes_dir), "without --part and --routes-dir"),
     )
@@ -149,8 +155,11 @@ def generate_config(
         raise ConfigError(cookies.errors)
     try:
         options = ProxyOptions(parse_local_address(agent, "--agent"), routes_dir)
-        if proxy is ProxyKind.HAPROXY:
-            text = haproxy.render_handover(selected) if handover else haproxy.render_backends(selected)
+        if proxy is ProxyKind.HAPROXY and not handover:
+            remote = {} if no_remote else query_remote_backends(get_settings(ctx), selected)
+            text = haproxy.render_backends(selected, remote)
+        elif proxy is ProxyKind.HAPROXY:
+            text = haproxy.render_handover(selected)
         elif handover:
             text = _render_handover(selected, proxy, upstream or [])
         elif is_nginx:

@@ -16,6 +16,9 @@ restart.
     table_limit_workaround  handles a HAProxy that stops sending because it has too many tables
     agent_check             serves HAProxy's agent checks, and reports its backends and connections
     checked_servers         the responses to agent checks, and what they prove about HAProxy
+    service_responder       follows one service, and reports on it
+    server_checks           the health checks of its servers
+    optional_services       the services file with their settings
     server_states           the files from which a reloaded HAProxy learns of drains
     unreported_services     makes drains wait for an agent that cannot write its report
     renewer                 rewrites the entries of open connections before they expire

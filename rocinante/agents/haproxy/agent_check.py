@@ -1,7 +1,9 @@
 """Responds to HAProxy's `agent-check` with the shared state of a backend, and reports on that HAProxy to the cluster.
 
-    request    SERVICE IP:PORT [TABLE/SERVER] [weight], from `agent-send`
+    request    SERVICE IP:PORT [TABLE/SERVER] [weight|remote], from `agent-send`
     response   see `checked_servers.py`
+
+A generated backend also sends SERVICE alone, to learn whether the agent's checks replace its own.
 
 HAProxy keeps a server's state if the connection closes without a response, which it does until the states are loaded.
 Responses consist of fixed words only, because HAProxy would execute others, such as `maxconn:1`."""
@@ -28,12 +30,14 @@ from rocinante.agents.haproxy.server_states import ServerStateFiles
 from rocinante.agents.haproxy.service_responder import DrainOptions, SavedServers, ServiceResponder
 from rocinante.agents.haproxy.unreported_services import UnreportedServices
 from rocinante.agents.proxy_sockets import ProxySocketTable, identify_caller
+from rocinante.agents.services.health_check import CheckPacer
+from rocinante.agents.services.service_file import ServiceFile
 from rocinante.agents.socket_table import Connections, describe_query_error
 from rocinante.agents.state_file import AgentStateStorage
 from rocinante.backends.connection_counter import compute_scan_pause
 from rocinante.backends.constants import BACKEND_LINK_LAG_MS_MAX
 from rocinante.backends.records import parse_backend_address
-from rocinante.backends.settings import RemoteProxy
+from rocinante.backends.settings import RemoteProxy, ServiceConfig
 from rocinante.client import Client
 from rocinante.client.backends.identity import derive_identity
 from rocinante.errors import InvalidArgument, RocinanteError
@@ -42,14 +46,15 @@ from rocinante.flows.session import abbreviate_service
 from rocinante.formats.datacenter_links import LinkState
 
 log = logging.getLogger(__name__)
-_REQUEST: Final = re.compile(r"(\S+) +(\S+)(?: +([!-~]{1,64}/[!-.0-~]{1,64}))?( +weight)?")
+_REQUEST: Final = re.compile(r"(\S+) +(\S+)(?: +([!-~]{1,64}/[!-.0-~]{1,64}))?(?: +(weight|remote))?")
 _REQUEST_BYTES_MAX: Final = 512
 _parse_backend: Final = lru_cache(maxsize=4096)(parse_backend_address)
 
 
 class AgentCheckServer:
     """Serves `agent-check` on `listen`. A service is followed for as long as HAProxy checks it. `state_store` tells the
-    next process which servers to expect, and which of them are drained. `states_directory` tells HAProxy."""
+    next process which servers to expect, and which of them are drained. `states_directory` tells HAProxy. It closes
+    `services_file`."""
 
     def __init__(
         self,
@@ -58,7 +63,11 @@ class AgentCheckServer:
         state_store: AgentStateStorage | None = None,
         options: DrainOptions | None = None,
         states_directory: Path | None = None,
+        services_file: ServiceFile | None = None,
     ) -> None:
+        self._file = services_file
+        self._pacer = CheckPacer()
+        self._check_tasks: dict[str, asyncio.Task[None]] = {}
         self._state_files = ServerStateFiles(states_directory) if states_directory else None
         self._options = options or DrainOptions()
         self._started_s = time.monotonic()
@@ -84,11 +93,13 @@ class AgentCheckServer:
             raise AgentError(f"--agent-check {self._listen}: {error.strerror or error}") from None
         self._services = {name: self._create_responder(name, saved[name]) for name in saved}
         self._server = server
-        loops = self._count_connections, self._probe_returning, self._register_unreported, self._withdraw_abandoned
+        loops = self._count_connections, self._follow_services_file, self._register_unreported, self._withdraw_abandoned
         self._tasks = [asyncio.create_task(run()) for run in loops]
 
     def _create_responder(self, name: str, saved: SavedServers) -> ServiceResponder:
-        service = ServiceResponder(self._client, name, self._identity, saved, self._options)
+        service = ServiceResponder(self._client, name, self._identity, saved, self._options, self._pacer)
+        service.checks.config = self._get_config(name)
+        self._check_tasks[name] = asyncio.create_task(service.checks.run())
         service.report.counter.describe_owners = self.sockets.describe_owners
         return service
 
@@ -107,15 +118,16 @@ class AgentCheckServer:
                 self._log.warn(f"ignoring the agent check {line!r}: {error}")
 
     def _respond(self, peer: str, line: str) -> bytes:
+        if line and " " not in line:
+            return self._describe_checks(line)
         if not (match := _REQUEST.fullmatch(line)):
             raise InvalidArgument(
                 "agent-send", "must be SERVICE IP:PORT, optionally followed by TABLE/SERVER and weight"
             )
         name = match[1]
         abbreviate_service(name)
-        server = HaproxyServer(
-            peer, str(_parse_backend(match[2])), match[3] or "", _is_local_address(peer), bool(match[4])
-        )
+        address, is_local = str(_parse_backend(match[2])), _is_local_address(peer)
+        server = HaproxyServer(peer, address, match[3] or "", is_local, match[4] == "weight", match[4] == "remote")
         if self._server is None:
             return b""
         if (service := self._services.get(name)) is None:
@@ -130,6 +142,17 @@ class AgentCheckServer:
         if response and self._state_files is not None:
             self._state_files.record(name, server, response, service.servers)
         return response
+
+    def _describe_checks(self, name: str) -> bytes:
+        """Without the states, the agent does not respond to agent checks, so its results have no effect."""
+        abbreviate_service(name)
+        if (service := self._services.get(name)) is None:
+            return b""
+        service.checks.is_generated = True
+        if service.checks.lacks_service:
+            self._log.warn(f"cannot check the backends of {name}, because the services file does not have it")
+        is_checking = service.checks.replaces_own_checks and service.follower.view.is_loaded
+        return f"{constants.CHECKING_RESPONSE}\n".encode() if is_checking else b""
 
     def _save_servers(self) -> None:
         state = {name: service.servers.export() for name, service in self._services.items() if service.servers}
@@ -169,7 +192,7 @@ class AgentCheckServer:
         if (now_s := time.monotonic()) < self._publish_due_s:
             return
         self._publish_due_s = now_s + constants.AGENT_CHECK_PUBLISH_S
-        for task in self._tasks:
+        for task in (*self._tasks, *self._check_tasks.values()):
             if task.done():
                 task.result()
         count = len(self._services) if now_s - self._started_s >= constants.AGENT_CHECK_IDLE_S else 0
@@ -191,12 +214,13 @@ class AgentCheckServer:
                         "HAProxy no longer checks the service %s, so its drains do not wait for this host", name
                     )
                     del self._services[name]
+                    self._check_tasks.pop(name).cancel()
                     self._save_servers()
                     await asyncio.to_thread(service.close, is_serving=False)
 
     async def _has_connections(self, service: ServiceResponder) -> bool:
         """Returns whether HAProxy has a connection to a service's backends, or that is unknown."""
-        if service.servers.remote_peer and self._options.remote_proxy is RemoteProxy.WAIT:
+        if service.servers.remote_peer and service.remote_proxy is RemoteProxy.WAIT:
             return True
         backends = [_parse_backend(server.address) for server in service.servers]
         with suppress(OSError):
@@ -220,19 +244,17 @@ class AgentCheckServer:
                     counter.record_scan(found, started_s)
             await asyncio.sleep(compute_scan_pause(cpu_s))
 
-    async def _probe_returning(self) -> None:
-        while True:
-            await asyncio.sleep(constants.PROBE_INTERVAL_S)
-            services = self._services.values()
-            await asyncio.gather(*(self._probe(item, address) for item in services for address in item.returning))
+    async def _follow_services_file(self) -> None:
+        while self._file is not None:
+            await self._file.reload_if_due(self._apply_services, log.info)
+            await asyncio.sleep(constants.AGENT_CHECK_PUBLISH_S)
 
-    async def _probe(self, service: ServiceResponder, address: str) -> None:
-        backend = _parse_backend(address)
-        with suppress(OSError):  # includes TimeoutError
-            async with asyncio.timeout(constants.PROBE_TIMEOUT_S):
-                _, writer = await asyncio.open_connection(backend.host, backend.port)
-            writer.close()
-            service.returning.discard(address)
+    async def _apply_services(self) -> None:
+        for name, service in self._services.items():
+            service.checks.config = self._get_config(name)
+
+    def _get_config(self, name: str) -> ServiceConfig | None:
+        return None if self._file is None else self._file.configs.get(name)
 
     async def _register_unreported(self) -> None:
         while True:
@@ -252,8 +274,10 @@ class AgentCheckServer:
 
     async def stop(self) -> None:
         """Withdraws from each service that HAProxy no longer serves. The others block drains until the next start."""
-        for task in self._tasks:
+        for task in (*self._tasks, *self._check_tasks.values()):
             task.cancel()
+        if self._file is not None:
+            self._file.watcher.close()
         services = list(self._services.values())
         results = await asyncio.gather(*map(self._is_served, services))
         if self._server is not None:

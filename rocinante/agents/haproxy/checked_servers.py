@@ -14,12 +14,11 @@ be lost. `drain` lifts `disabled` too, which only the weights avoid."""
 
 import math
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from rocinante.agents.haproxy import constants
-from rocinante.backends.policy import plan_from_view
 from rocinante.backends.settings import RemoteProxy
 from rocinante.backends.view import ServiceView
 from rocinante.formats.backends import BackendPlan, BackendState
@@ -39,6 +38,8 @@ class HaproxyServer(NamedTuple):
     is_local: bool = True
     """Whether that HAProxy is in the agent's network namespace."""
     uses_weight: bool = False
+    is_guest: bool = False
+    """Whether the backend belongs to another datacenter."""
 
     @property
     def table(self) -> str:
@@ -65,9 +66,17 @@ class _Checks:
 
 
 class CheckedServers:
-    """The servers of one service about which HAProxy asks. `saved` is the result of the previous process's `export`."""
+    """The servers of one service about which HAProxy asks. `saved` is the result of the previous process's `export`.
+    `make_plan` gets the servers that HAProxy still has."""
 
-    def __init__(self, saved: Iterable[tuple[HaproxyServer, bool]], now_s: float) -> None:
+    def __init__(
+        self,
+        saved: Iterable[tuple[HaproxyServer, bool]],
+        now_s: float,
+        make_plan: Callable[[ServiceView, Collection[HaproxyServer]], BackendPlan],
+    ) -> None:
+        self._make_plan = make_plan
+        self._now_s = now_s
         self._checks = {server: _Checks(now_s, may_have_state) for server, may_have_state in saved}
         self._has_seen_round = False
         self._planned: tuple[ServiceView, BackendPlan] | None = None
@@ -124,9 +133,11 @@ class CheckedServers:
         checks.restored_s = math.inf
 
     def _record_check(self, server: HaproxyServer, now_s: float) -> _Checks:
-        if (checks := self._checks.get(server)) is None:
+        checks = self._checks.get(server)
+        if checks is None or not checks.is_recent(now_s):
+            self.expire_plan(now_s)
+        if checks is None:
             checks = self._checks[server] = _Checks(now_s)
-            self._planned = None
         if checks.is_seen:
             checks.last_interval_s = now_s - checks.last_s
             checks.interval_s = max(checks.interval_s, checks.last_interval_s)
@@ -137,8 +148,13 @@ class CheckedServers:
 
     def get_plan(self, view: ServiceView) -> BackendPlan:
         if self._planned is None or self._planned[0] is not view:
-            self._planned = view, plan_from_view(view, [server.address for server in self._checks])
+            recent = [server for server, checks in self._checks.items() if checks.is_recent(self._now_s)]
+            self._planned = view, self._make_plan(view, recent)
         return self._planned[1]
+
+    def expire_plan(self, now_s: float) -> None:
+        """Call it when the results of checks or the time may have changed the plan."""
+        self._planned, self._now_s = None, now_s
 
     @property
     def last_check_s(self) -> float:
@@ -160,7 +176,6 @@ class CheckedServers:
         oldest_s = now_s - constants.AGENT_CHECK_IDLE_S
         for server in [server for server, checks in self._checks.items() if checks.last_s <= oldest_s]:
             del self._checks[server]
-            self._planned = None
             self.needs_saving = True
 
     def list_stick_servers(self, empty_tables: Container[str] = ()) -> dict[str, tuple[str, ...]]:

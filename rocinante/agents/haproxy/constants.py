@@ -5,8 +5,15 @@ from typing import Final
 DEFAULT_LISTEN_ADDRESS: Final = "127.0.0.1:35010"
 """Default listen address of the agent, as it appears in HAProxy's configuration."""
 DEFAULT_AGENT_CHECK_ADDRESS: Final = "127.0.0.1:35011"
-LOCAL_PEER_ADDRESS: Final = "127.0.0.1:35012"
+LOCAL_PEER_ADDRESS: Final = "127.0.0.1:25012"
 """Where a HAProxy with the generated configuration receives the tables of its old process in a reload."""
+HEALTH_ADDRESS: Final = "127.0.0.1:25013"
+"""Where it responds to its own health checks. HAProxy does not start if a port is in use, so these two are below the
+ephemeral ports."""
+CHECKING_RESPONSE: Final = "checking"
+AGENT_ABSENT_AFTER_S: Final = 5
+"""The response with which the agent says that it checks a service, and the time without it after which HAProxy's own
+checks decide. That time covers a restart of the agent."""
 FRAME_BYTES_MAX: Final = 64 * 1024
 """Maximum frame size. HAProxy's frames fit in its buffer, which is 16 KiB unless `tune.bufsize` is raised."""
 HANDSHAKE_BYTES_MAX: Final = 1024
@@ -137,9 +144,6 @@ AGENT_CHECK_REPEAT_S: Final = 30.0
 AGENT_CHECK_MARKER_MS: Final = 86_400_000
 """Time after an `enable` in which `ready` is sent to a server that the agent does not remember."""
 AGENT_CHECK_PUBLISH_S: Final = 0.2
-PROBE_INTERVAL_S: Final = 1.0
-"""Pause between the attempts to connect to a backend that has returned to service."""
-PROBE_TIMEOUT_S: Final = 3.0
 AGENT_CHECK_SERVICES_MAX: Final = 64
 AGENT_CHECK_SERVERS_MAX: Final = 1024
 WITHDRAW_WAIT_S: Final = 0.5

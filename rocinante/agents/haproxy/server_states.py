@@ -1,6 +1,9 @@
 """Writes the `server-state-file` of each service, from which a reloaded HAProxy learns of drains before its first
 agent check.
 
+It also starts each server with full health, instead of one failed check away from down. Only the generated backends
+use that, because the line of a running server could override `disabled` in haproxy.cfg.
+
 A line of that file also sets the server's port, which would override a change in haproxy.cfg. Only servers that are
 named after their address therefore get one. So that a weight needs no line either, `agent-send` must lack `weight`."""
 
@@ -13,6 +16,9 @@ from rocinante.files import write_file_atomically
 
 _STATES: Final = {b"drain": "2 8", b"maint": "0 1"}
 """The operational and the administrative state for the first word of a response."""
+_RUNNING: Final = "2 0"
+GENERATED_PREFIX: Final = "rocinante_"
+"""The start of the name of a generated backend."""
 _LINE: Final = "0 {table} 0 {name} - {state} 1 1 0 1 0 0 6 22 0 0 - {port} -\n"
 """In the format of `show servers state`. It changes no weight, and leaves the checks enabled."""
 
@@ -37,9 +43,9 @@ class ServerStateFiles:
     def record(self, service: str, server: HaproxyServer, response: bytes, checked: CheckedServers) -> None:
         """Call it before the response is sent. `checked` has the servers that HAProxy still asks about."""
         name = server.stick_server.rpartition("/")[2]
-        if not server.is_local or name.partition("_")[0] != format_server_name(server.address):
+        if not server.is_local or name != format_server_name(server.address):
             return
-        state = _STATES.get(response.split()[0])
+        state = _STATES.get(response.split()[0], _RUNNING if server.table.startswith(GENERATED_PREFIX) else "")
         port = server.address.rpartition(":")[2]
         line = _LINE.format(table=server.table, name=name, state=state, port=port) if state else ""
         lines = self._lines.get(service, {})

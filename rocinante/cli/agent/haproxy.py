@@ -23,11 +23,13 @@ from rocinante.cli.agent.control import (
 from rocinante.cli.common import format_examples, get_settings
 from rocinante.cli.help import option
 from rocinante.cli.param_types import duration_parser
+from rocinante.cli.services_file import DEFAULT_SERVICES_FILE, ServicesOption
 from rocinante.errors import InvalidArgument
 from rocinante.limits import FORGET_AFTER_S_MAX
 lazy from rocinante.agents.haproxy.agent import HaproxyAgent, HaproxyAgentOptions
 lazy from rocinante.agents.haproxy.agent_check import AgentCheckServer
 lazy from rocinante.agents.haproxy.cluster import ClientStickTableCluster
+lazy from rocinante.agents.haproxy.optional_services import open_optional_services
 lazy from rocinante.agents.haproxy.service_responder import DrainOptions
 lazy from rocinante.agents.state_file import JsonStateFile
 lazy from rocinante.backends.settings import RemoteProxy
@@ -108,12 +110,16 @@ def haproxy(
     agent_check: AgentCheckOption = "",
     forget_after_s: ForgetAfterOption = None,
     remote_proxy: RemoteProxyOption = "wait",
+    services: ServicesOption = DEFAULT_SERVICES_FILE,
 ) -> None:
     """Share HAProxy stick tables between load balancers and preserve them across HAProxy restarts.
 
     Add `peer rocinante 127.0.0.1:35010` to HAProxy's `peers` section. Every table update is then replicated through the
-    cluster to the other HAProxy instances. SIGINT and SIGTERM stop the agent after a final write. SIGHUP reloads the
-    access token and the cluster configuration."""
+    cluster to the other HAProxy instances. The agent also checks the servers that have an `agent-check`, as the
+    services file describes, or else by connecting.
+
+    SIGINT and SIGTERM stop the agent after a final write. SIGHUP reloads the access token and the cluster
+    configuration."""
     if ctx.invoked_subcommand is not None:
         return
     if remote_proxy.lower() not in list(RemoteProxy):
@@ -138,9 +144,10 @@ def haproxy(
         cluster = runner.open_cluster_connection()
         state_file = JsonStateFile(options.control.with_suffix(".servers")) if options.control else None
         directory = options.control.parent if options.control else None
-        responder = (
-            AgentCheckServer(cluster.client, agent_check, state_file, drain_options, directory) if agent_check else None
-        )
+        responder = None
+        if agent_check:
+            file = open_optional_services(services)
+            responder = AgentCheckServer(cluster.client, agent_check, state_file, drain_options, directory, file)
         runner.run(
             HaproxyAgent(cluster, options, agent_check=responder), title, control=options.control, metrics=metrics
         )

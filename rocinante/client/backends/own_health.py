@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 from rocinante.backends.backend_record import CheckResult, Health
 from rocinante.backends.pool import BackendPool, CheckKind, DiscoveredBackends, Instant
 from rocinante.backends.records import parse_address_keys
-from rocinante.backends.report import build_entries
+from rocinante.backends.report import add_votes
 from rocinante.backends.settings import BackendConfig, ServiceConfig
 from rocinante.backends.view import ServiceView
 from rocinante.backends.votes import BackendEntry, Vote
@@ -53,14 +53,8 @@ class OwnHealth:
     def add_votes(self, entries: Mapping[str, BackendEntry], now_s: float) -> dict[str, BackendEntry]:
         """Returns the entries of a balancer without checks, completed with the votes."""
         reported = set(map(str, self.pool.verdicts))
-        responses = {Vote.UP: Vote.PASSING, Vote.UNCHECKED: Vote.ABSTAINING}
-        voted = dict(entries)
-        for address, entry in build_entries(self.pool, now_s, is_occasional=False).items():
-            vote = Vote(entry.vote)
-            plain = entries.get(address, entry)
-            voted[address] = entry._replace(
-                vote=responses.get(vote, vote) if address in reported else vote,
-                is_draining=plain.is_draining,
-                connections=plain.connections,
-            )
-        return voted
+        responses: dict[int, int] = {Vote.UP: Vote.PASSING, Vote.UNCHECKED: Vote.ABSTAINING}
+        return {
+            address: entry._replace(vote=responses.get(entry.vote, entry.vote)) if address in reported else entry
+            for address, entry in add_votes(entries, self.pool, now_s).items()
+        }

@@ -24,7 +24,7 @@ def haproxy():
     with mock.patch.multiple(service_responder, StatusFollower=mock.DEFAULT, StatusPublisher=mock.DEFAULT):
         options = service_responder.DrainOptions()
         responder = service_responder.ServiceResponder(
-            mock.Mock(), "web", BalancerIdentity(1), [(SERVER, False)], options
+            mock.Mock(), "web", BalancerIdentity(1), [(SERVER, False)], options, mock.Mock()
         )
     responder.follower.view = DRAINING
     return responder

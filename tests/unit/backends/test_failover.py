@@ -15,6 +15,7 @@ from rocinante.backends.readiness import (
     hash_return_address,
 )
 from rocinante.backends.records import CONNTRACK_AGENT, HAPROXY_AGENT, IPVS_AGENT
+from rocinante.backends.votes import BackendEntry, Vote
 from rocinante.errors import NotFound
 from rocinante.formats.backends import BackendState
 from rocinante.formats.datacenter_links import LinkState, LinkView
@@ -296,7 +297,16 @@ def test_haproxy_needs_the_servers_of_the_one_that_it_replaces():
     for number, entries in enumerate(({A: UP, B: UP}, {A: UP}), 1):
         fleet.report(number, entries, kind=HAPROXY_AGENT, readiness=describe_proxy())
     first, second = fleet.directory.check_failover(None).services[0].scenarios
-    assert (first.result, second.outcome) == (f"lb2 in dc1 cannot use the backend {B}", SAFE)
+    assert first.result == f"lb2 in dc1 cannot use the backend {B}: add it to that HAProxy's configuration"
+    assert second.outcome == SAFE
+
+
+@pytest.mark.parametrize(("vote", "outcome"), [(Vote.UNCHECKED, SAFE), (Vote.ABSTAINING, UNSAFE)])
+def test_haproxy_follows_sessions_to_the_remote_servers_that_it_has(vote, outcome):
+    fleet = Fleet()
+    for number, entries in enumerate(({A: UP, B: UP}, {A: UP, B: BackendEntry(vote, is_guest=True)}), 1):
+        fleet.report(number, entries, kind=HAPROXY_AGENT, readiness=describe_proxy())
+    assert fleet.directory.check_failover(None).services[0].scenarios[0].outcome == outcome
 
 
 def test_proxy_need_not_reach_the_backends_of_a_lost_datacenter():

@@ -110,7 +110,8 @@ def test_check_finds_rules_that_users_bypass(check, generate):
         ({"protocol": "tcp", "listen": "192.0.2.1:1883"}, "example for TCP"),
         (SERVICE | {"cookie": "ro'ute"}, "cookie name"),
         (SERVICE | {"backends": ["app.example.com:80"]}, "requires IP addresses"),
-        (SERVICE | {"check": {"path": "/", "drainStatus": 503}}, "other than 404"),
+        ({"cookie": "sid", "learned": True}, "use `cookie: route` and `issued: true`"),
+        ({"cookie": "sid", "learned": False}, "use `cookie: route` and `issued: true`"),
     ],
 )
 def test_config_refuses_a_service_that_haproxy_cannot_serve(generate, settings, problem):

@@ -3,24 +3,35 @@
 import math
 import re
 import shlex
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from hashlib import sha256
 from itertools import groupby
-from typing import Final
+from typing import Final, NamedTuple
 
 from rocinante.agents.affinity.proxy_config.rendering import render_template
 from rocinante.agents.control_client import default_socket_path
 from rocinante.agents.haproxy import constants
-from rocinante.agents.haproxy.server_states import format_server_name, get_state_path
-from rocinante.backends.constants import RECOVERY_WAIT_S
+from rocinante.agents.haproxy.server_states import GENERATED_PREFIX, format_server_name, get_state_path
 from rocinante.backends.settings import BackendConfig, BackendName, HealthCheckConfig, ServiceConfig
+from rocinante.flows import Backend
 
 _TIME_MS_MAX: Final = (1 << 31) - 1
 _WEIGHT_MAX: Final = 256
 _SERVICE_CHARACTERS_MAX: Final = 54
 """The agent accepts table names of up to 64 characters."""
-_HOLD_CHECKS: Final = 6
-"""Number of check intervals in the time for which a failed backend keeps its sessions."""
+_CHECK_INTERVAL_S_MIN: Final = 2.0
+_FALL_MIN: Final = 3
+"""HAProxy's defaults. Its own check moves sessions without a verdict, so it must not be quicker than that."""
+_WAITING_RETRIES: Final = 8
+"""The retries, a second apart, with which a refused request waits until its server is down, even without the agent."""
+
+
+class Server(NamedTuple):
+    name: str
+    address: str
+    tag: str
+    weight: int
+    is_remote: bool
 
 
 def explain_unsupported(service: ServiceConfig) -> str:
@@ -29,26 +40,41 @@ def explain_unsupported(service: ServiceConfig) -> str:
         return "for which HAProxy has no cookie; docs/haproxy.md has an example for TCP"
     if not service.cookie:
         return "with its key in a header, but HAProxy routes by a cookie"
+    if not service.is_issued:
+        return (
+            "with a cookie that the application sets, but HAProxy routes only by its own: "
+            "use `cookie: route` and `issued: true`, which logs nobody out"
+        )
     if not re.fullmatch(rb"[-\w.]+", service.cookie):
         return "with a cookie name that HAProxy does not support; use letters, digits and -_."
     if len(service.name) > _SERVICE_CHARACTERS_MAX:
         return f"with a name of more than {_SERVICE_CHARACTERS_MAX} characters, which is too long for HAProxy's agent"
     if names := [item.address for item in service.backends if isinstance(item.address, BackendName)]:
         return f"with the backend {names[0]}, but HAProxy's agent requires IP addresses"
-    if service.check and service.check.drain_statuses - {404}:
-        return "with a drainStatus other than 404, which HAProxy does not support"
     return ""
 
 
-def render_backends(services: Sequence[ServiceConfig]) -> str:
-    host, _, port = constants.DEFAULT_AGENT_CHECK_ADDRESS.partition(":")
+def render_backends(services: Sequence[ServiceConfig], remote: Mapping[str, Iterable[Backend]] = frozendict()) -> str:
+    """`remote` has the backends that other datacenters list for each service."""
+
+    def list_servers(service: ServiceConfig) -> list[Server]:
+        own = {item.address: item for item in service.backends}
+        guests = sorted(item for item in set(remote.get(service.name, ())) - own.keys() if service.allows_guest(item))
+        return [
+            *(_describe_server(service, item, compute_weight(service, item)) for item in service.backends),
+            *(_describe_server(service, BackendConfig(item), int(service.has_failover), True) for item in guests),
+        ]
+
     functions = (
-        *(format_backend_name, format_cookie_name, format_server_name, format_tag, format_state_path, format_time),
-        *(format_check_connection, format_check_host, format_statuses, format_hold, compute_weight, quote_word),
+        *(format_backend_name, format_cookie_name, format_state_path, format_time, list_servers, count_retries),
+        *(format_check_connection, format_check_host, format_statuses, format_own_check, quote_word),
     )
-    return render_template(
-        "haproxy/backends.cfg.j2", functions, services=services, constants=constants, agent_host=host, agent_port=port
-    )
+    return render_template("haproxy/backends.cfg.j2", functions, services=services, constants=constants)
+
+
+def _describe_server(service: ServiceConfig, backend: BackendConfig, weight: int, is_remote: bool = False) -> Server:
+    address = str(backend.address)
+    return Server(format_server_name(address), address, format_tag(service, backend), weight, is_remote)
 
 
 def render_handover(services: Sequence[ServiceConfig]) -> str:
@@ -57,12 +83,12 @@ def render_handover(services: Sequence[ServiceConfig]) -> str:
 
 
 def format_backend_name(service: ServiceConfig) -> str:
-    return f"rocinante_{service.name}"
+    return GENERATED_PREFIX + service.name
 
 
 def format_cookie_name(service: ServiceConfig) -> str:
     """Includes the service, so that two services of one site do not overwrite each other's cookie."""
-    name = service.cookie.decode().removesuffix(f"_{service.name}") if service.is_issued else "route"
+    name = service.cookie.decode().removesuffix(f"_{service.name}")
     return f"{name}-{service.name}"
 
 
@@ -86,11 +112,16 @@ def compute_weight(service: ServiceConfig, backend: BackendConfig) -> int:
     return 0 if is_draining else min(math.ceil(backend.weight * scale), _WEIGHT_MAX)
 
 
-def format_hold(service: ServiceConfig) -> str:
-    """Returns the check settings of the twin that keeps a failed backend's sessions."""
-    interval = format_time(max(service.move_after_s, RECOVERY_WAIT_S) / _HOLD_CHECKS)
-    refusals = "" if service.move_after_s else " observe layer4 error-limit 3 on-error mark-down"
-    return f"inter {interval} fall {_HOLD_CHECKS + 1} rise 1{refusals}"
+def count_retries(service: ServiceConfig) -> int:
+    return _WAITING_RETRIES + len(service.backends)
+
+
+def format_own_check(service: ServiceConfig) -> str:
+    """Returns the settings of the check that decides while the agent does not run."""
+    assert service.check is not None
+    interval_s = max(service.check.interval_s, _CHECK_INTERVAL_S_MIN)
+    fall = max(service.check.fall, _FALL_MIN, math.ceil(service.move_after_s / interval_s) + 1)
+    return f"inter {format_time(interval_s)} fall {fall} rise {service.check.rise}"
 
 
 def format_check_connection(check: HealthCheckConfig) -> str:

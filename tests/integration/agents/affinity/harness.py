@@ -19,6 +19,7 @@ from rocinante.agents.affinity.agent import AffinityAgent, AffinityAgentOptions
 from rocinante.agents.affinity.proxy_config.haproxy import render_backends
 from rocinante.agents.control_client import send_control_request
 from rocinante.agents.services.config import load_services
+from rocinante.backends.records import parse_backend_address
 from rocinante.client import Client
 from rocinante.tools.bench.ratelimit_envoy import find_envoy
 from rocinante.tools.dev.process import ChildProcess, ProcessState
@@ -273,17 +274,20 @@ class Site(ExitStack):
         peer_port = free_port()
         command = ["-m", "rocinante", "-c", ",".join(endpoints), "agent", "haproxy", f"--control={directory}/control"]
         command += [f"--listen=127.0.0.1:{peer_port}", f"--agent-check=127.0.0.1:{port}"]
+        command += [f"--services={directory}/services.yaml"]
         self.run(agent := Server(directory, port, sys.executable, command))
         return agent, peer_port
 
     def start_haproxy(
-        self, agent: Server, peer_port: int, services: Mapping[str, Any], site: str = ""
+        self, agent: Server, peer_port: int, services: Mapping[str, Any], site: str = "", remote: Sequence[App] = ()
     ) -> GeneratedBalancer:
-        """Starts HAProxy with the generated backends. `site` replaces that of the manual."""
+        """Starts HAProxy with the generated backends, and gives the agent their file. `site` replaces the manual's."""
         directory, _ = self.allocate()
         (file := directory / "services.yaml").write_text(json.dumps({"services": services}))
         site = site or read_example("haproxy/haproxy.cfg").replace("rocinante_web", f"rocinante_{next(iter(services))}")
-        generated = render_backends(list(load_services(file).values()))
+        guests = [parse_backend_address(app.address) for app in remote]
+        generated = render_backends(list(load_services(file).values()), dict.fromkeys(services, guests))
+        file.rename(agent.directory / file.name)
         haproxy = GeneratedBalancer(agent.directory, directory, generated, peer_port, agent.port, site)
         self.callback(haproxy.stop)
         haproxy.start()

@@ -251,7 +251,7 @@ def test_other_hosts_backend_is_checked_first_and_used_only_with_failover(site, 
 def test_haproxy_follows_states_and_its_entries_are_counted(site, client):
     old, *_ = servers = [start_php(site) for _ in range(3)]
     agent, peer_port = site.start_haproxy_agent(client.endpoints)
-    haproxy = site.start_haproxy(agent, peer_port, web_service(servers, cookie="PHPSESSID", learned=True))
+    haproxy = site.start_haproxy(agent, peer_port, web_service(servers, cookie="route", issued=True))
 
     def log_in(count):
         users = [Browser() for _ in range(count)]

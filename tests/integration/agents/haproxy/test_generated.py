@@ -3,14 +3,19 @@
 import csv
 import json
 import re
+import socket
 import subprocess
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from rocinante.cli.main import run
+from rocinante.errors import FailedPrecondition
+from tests.compatibility.released import PREVIOUS_RELEASE
+from tests.integration.agents.affinity import harness
 from tests.integration.agents.affinity.browser import Browser
-from tests.integration.agents.affinity.generated import generate
+from tests.integration.agents.affinity.generated import generate, generate_with_release
 from tests.integration.agents.affinity.harness import Server, send, web_service
 from tests.support.ca import CertificateAuthority
 from tests.support.doc_examples import read_example
@@ -20,7 +25,6 @@ from tests.support.tools import ROOT, requires
 
 pytestmark = [pytest.mark.slow, requires("haproxy")]
 ISSUED = {"cookie": "route", "issued": True}
-LEARNED = {"cookie": "sid", "learned": True}
 QUICK_CHECK = {"path": "/", "interval": "200ms", "fall": 1}
 
 
@@ -40,29 +44,40 @@ def log_in(haproxy, count=6):
     return {user: visit(user, haproxy, "/login") for user in users}
 
 
-def read_states(haproxy):
+def read_states(haproxy, backend="rocinante_web", column="status"):
     rows = csv.DictReader(haproxy.run_command("show stat").splitlines())
-    return {row["svname"]: row["status"].split()[0] for row in rows}
+    return {row["svname"]: row[column].partition(" ")[0] for row in rows if row["# pxname"] == backend}
+
+
+def wait_state(haproxy, app, state, backend="rocinante_web"):
+    wait_until(lambda: read_states(haproxy, backend)[app.address] == state, lambda: haproxy.run_command("show stat"))
+
+
+def start_checked(site, client, services, **options):
+    """Returns an agent and its HAProxy, once the agent's checks decide."""
+    agent, peer_port = site.start_haproxy_agent(client.endpoints)
+    haproxy = site.start_haproxy(agent, peer_port, services, **options)
+    wait_until(lambda: re.search(r":agent,agent,.*,L7OK,", haproxy.run_command("show stat")))
+    return agent, haproxy
 
 
 def get_status(client, app):
     return client.backends.list("web", app.address)[0].backends[0]
 
 
-@pytest.mark.parametrize("kind", [ISSUED, LEARNED], ids=["issued", "learned"])
-def test_drain_waits_for_sessions_by_hashed_keys(site, client, kind):
+def test_drain_waits_for_sessions_by_hashed_keys(site, client):
     apps = site.start_apps(2)
-    services = web_service(apps, ttl="6s", check=QUICK_CHECK, **kind)
+    services = web_service(apps, ttl="6s", check=QUICK_CHECK, **ISSUED)
     haproxy = site.start_haproxy(*site.start_haproxy_agent(client.endpoints), services)
     wait_until(lambda: [len(service.backends) for service in client.backends.list()] == [2])
     client.backends.set_state(apps[1].address, "draining")
     wait_until(lambda: get_status(client, apps[1]).safe_to_stop, lambda: str(client.backends.list()))
-    assert {send(haproxy.port).status for _ in range(5)} == {200}  # clients without cookies have no session
+    assert {send(haproxy.port).status for _ in range(5)} == {200}  # first visitors share one entry
     users = log_in(haproxy, 3)
     assert [visit(user, haproxy) for user in [*users][:2]] == [apps[0].address] * 2
     client.backends.set_state(apps[1].address, "enabled")
     client.backends.set_state(apps[0].address, "draining")
-    wait_until(lambda: get_status(client, apps[0]).sessions == 3, lambda: str(client.backends.list()))
+    wait_until(lambda: get_status(client, apps[0]).sessions == 4, lambda: str(client.backends.list()))
     assert not get_status(client, apps[0]).safe_to_stop
     keys = b"".join(entry.key for entry in client.sticks.list("rocinante_web"))
     assert not [value for user in users for value in user.cookies.values() if value[-12:].encode() in keys]
@@ -70,18 +85,36 @@ def test_drain_waits_for_sessions_by_hashed_keys(site, client, kind):
     wait_until(lambda: get_status(client, apps[0]).safe_to_stop, lambda: str(client.backends.list()))
 
 
-def test_enable_waits_for_a_backend_that_has_not_started(site, client):
-    _, app = apps = site.start_apps(2)
-    site.start_haproxy(*site.start_haproxy_agent(client.endpoints), web_service(apps, check=QUICK_CHECK, **ISSUED))
-    wait_until(lambda: [len(service.backends) for service in client.backends.list()] == [2])
+def test_enable_waits_for_a_backend_that_fails_its_check(site, client):
+    kept, app = apps = site.start_apps(2)
+    start_checked(site, client, web_service(apps, check=QUICK_CHECK, **ISSUED))
     client.backends.set_state(app.address, "disabled")
     wait_until(lambda: get_status(client, app).safe_to_stop, lambda: str(client.backends.list()))
-    app.stop()
+    app.status = 500
     client.backends.set_state(app.address, "enabled")
-    wait_until(lambda: not client.backends.list()[0].unconfirmed, lambda: str(client.backends.list()))
+    wait_until(lambda: get_status(client, app).health == "down", lambda: str(client.backends.list()))
     assert not get_status(client, app).gets_new_sessions
-    app.start()
+    with pytest.raises(FailedPrecondition):
+        client.backends.set_state(kept.address, "draining")
+    app.status = 200
     wait_until(lambda: get_status(client, app).gets_new_sessions, lambda: str(client.backends.list()))
+
+
+def test_agent_without_the_service_vouches_for_no_backend(site, client):
+    (app,) = site.start_apps(1)
+    agent, haproxy = start_checked(site, client, web_service([app], check=QUICK_CHECK, **ISSUED))
+    wait_until(lambda: get_status(client, app).gets_new_sessions)
+    (agent.directory / "services.yaml").unlink()
+    wait_until(lambda: "services file lacks the service" in str(client.backends.check_failover("web")))
+    assert not get_status(client, app).gets_new_sessions
+    assert send(haproxy.port).status == 200
+
+
+def test_drain_waits_for_a_first_visitor_without_a_cookie(site, client):
+    (app,) = site.start_apps(1)
+    _, haproxy = start_checked(site, client, web_service([app], **ISSUED))
+    assert {send(haproxy.port).status for _ in range(3)} == {200}
+    wait_until(lambda: get_status(client, app).sessions == 1, lambda: str(client.backends.list()))
 
 
 def test_states_survive_a_reload_without_the_agent(site, client):
@@ -94,7 +127,7 @@ def test_states_survive_a_reload_without_the_agent(site, client):
         for app, state in pairs:
             client.backends.set_state(app.address, state, service="web", force=True)
         words = {"enabled": "UP", "draining": "DRAIN", "disabled": "MAINT"}
-        expected = {app.address + end: words[state] for app, state in pairs for end in ("", "_held")}
+        expected = {app.address: words[state] for app, state in pairs}
         wait_until(lambda: expected.items() <= read_states(haproxy).items(), lambda: str(read_states(haproxy)))
         agent.kill()
         haproxy.reload()
@@ -108,29 +141,101 @@ def test_states_survive_a_reload_without_the_agent(site, client):
     assert set(log_in(haproxy).values()) == {app.address for app in apps}
 
 
-def test_failing_backend_keeps_its_sessions_until_it_refuses_connections(site):
+def test_failing_backend_keeps_its_sessions_until_it_refuses_connections(site, client):
     failing, *others = apps = site.start_apps(3)
-    haproxy = start_alone(site, web_service(apps, check=QUICK_CHECK, **ISSUED))
+    _, haproxy = start_checked(site, client, web_service(apps, check=QUICK_CHECK, **ISSUED))
     users = log_in(haproxy)
-    wait_until(lambda: haproxy.run_command("show stat").count("L7OK") == 6)
     failing.status = 500
-    wait_until(lambda: read_states(haproxy)[failing.address] == "DOWN")
+    wait_state(haproxy, failing, "DRAIN")
+    haproxy.reload()
+    wait_state(haproxy, failing, "DOWN", "rocinante_web:checks")
     assert set(log_in(haproxy).values()) == {app.address for app in others}
     assert {user: visit(user, haproxy) for user in users} == users
     failing.stop()
     moved = {user: visit(user, haproxy) for user in users}
     failing.status = 200
     failing.start()
-    wait_until(lambda: read_states(haproxy)[failing.address] == "UP")
+    wait_state(haproxy, failing, "UP")
     assert {user: visit(user, haproxy) for user in users} == moved
     assert failing.address not in moved.values()
 
 
-def test_move_after_keeps_sessions_on_a_backend_that_restarts(site):
+def test_backend_that_most_observers_reach_keeps_its_sessions(site, client):
+    hidden, _ = apps = site.start_apps(2)
+    _, haproxy = start_checked(site, client, web_service(apps, check=QUICK_CHECK, **ISSUED))
+    (user,) = [user for user, backend in log_in(haproxy, 2).items() if backend == hidden.address]
+    site.enter_context(client.backends.track("web", [app.address for app in apps], check=bool)).wait()
+    wait_until(lambda: client.backends.list("web")[0].balancers == 2)
+    hidden.stop()
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(visit, user, haproxy)
+        wait_state(haproxy, hidden, "DRAIN")
+        wait_until(lambda: int(read_states(haproxy, column="wretr")[hidden.address]) >= 5)
+        hidden.start()
+        assert waiting.result() == hidden.address
+
+
+@pytest.mark.extended
+def test_file_of_the_previous_release_is_replaced_without_a_logout(site, client, monkeypatch):
+    def render_released(*_):
+        (file,) = site._directory.glob("*/services.yaml")
+        return generate_with_release(PREVIOUS_RELEASE, file, "haproxy").replace(":35012", ":25012")
+
+    services = web_service(site.start_apps(3), check=QUICK_CHECK, **ISSUED)
+    agent, peer_port = site.start_haproxy_agent(client.endpoints)
+    with monkeypatch.context() as patch:
+        patch.setattr(harness, "render_backends", render_released)
+        haproxy = site.start_haproxy(agent, peer_port, services)
+    users = log_in(haproxy)
+    wait_until(
+        lambda: [item.gets_new_sessions for found in client.backends.list() for item in found.backends] == [True] * 3
+    )
+    assert "_held" in haproxy.files[1].read_text()
+    current = site.start_haproxy(agent, peer_port, services)
+    current.stop()
+    haproxy.files[1].write_text(current.files[1].read_text())
+    haproxy.reload()
+    wait_until(lambda: re.search(r":agent,agent,.*,L7OK,", haproxy.run_command("show stat")))
+    assert {user: visit(user, haproxy) for user in users} == users
+
+
+def test_own_check_decides_without_the_agent(site, client):
+    failing, other = apps = site.start_apps(2)
+    agent, haproxy = start_checked(site, client, web_service(apps, check=QUICK_CHECK, **ISSUED))
+    agent.kill()
+    failing.status = 500
+    wait_state(haproxy, failing, "DOWN")
+    assert set(log_in(haproxy).values()) == {other.address}
+    failing.status = 200
+    wait_state(haproxy, failing, "UP")
+
+
+def test_servers_stay_up_while_haproxy_is_at_its_connection_limit(site):
+    (app,) = site.start_apps(1)
+    haproxy = start_alone(site, web_service([app], check=QUICK_CHECK, **ISSUED))
+    wait_until(lambda: re.search(rf"(?m)^rocinante_web,{app.address},.*L7OK", haproxy.run_command("show stat")))
+    with socket.create_connection(("127.0.0.1", haproxy.port)):
+        haproxy.run_command("set maxconn global 1")
+        checks = len(app.paths)
+        wait_until(lambda: len(app.paths) >= checks + 2)  # 2 s apart
+        assert read_states(haproxy)[app.address] == "UP"
+
+
+def test_maintenance_on_the_admin_socket_moves_the_sessions(site, client):
+    closed, other = apps = site.start_apps(2)
+    _, haproxy = start_checked(site, client, web_service(apps, **ISSUED))
+    users = log_in(haproxy)
+    haproxy.run_command(f"set server rocinante_web/{closed.address} state maint")
+    assert {visit(user, haproxy) for user in users} == {other.address}
+
+
+@pytest.mark.parametrize("has_agent", [True, False], ids=["agent", "alone"])
+def test_move_after_keeps_sessions_on_a_backend_that_restarts(site, client, has_agent):
     restarted, _ = apps = site.start_apps(2)
-    haproxy = start_alone(site, web_service(apps, moveAfter="5m", **ISSUED))
+    services = web_service(apps, moveAfter="5m", **ISSUED)
+    haproxy = start_checked(site, client, services)[1] if has_agent else start_alone(site, services)
     (user,) = [user for user, backend in log_in(haproxy, 2).items() if backend == restarted.address]
-    wait_until(lambda: haproxy.run_command("show stat").count("L4OK") >= 3)
+    wait_until(lambda: haproxy.run_command("show stat").count("L4OK") >= 2)
     restarted.stop()
     assert user.open(haproxy.port).status == 503
     assert set(log_in(haproxy).values()) == {apps[1].address}
@@ -138,20 +243,38 @@ def test_move_after_keeps_sessions_on_a_backend_that_restarts(site):
     assert visit(user, haproxy) == restarted.address
 
 
-def test_settings_of_the_service_apply(site):
+@pytest.mark.parametrize("has_failover", [False, True], ids=["local", "failover"])
+def test_remote_backend_gets_its_own_users_and_new_ones_only_with_failover(site, client, has_failover):
+    local, remote = site.start_apps(2)
+    settings = {"check": QUICK_CHECK, "failover": has_failover, **ISSUED}
+    (user,) = log_in(start_alone(site, web_service([remote], **settings)), 1)
+    _, haproxy = start_checked(site, client, web_service([local], **settings), remote=[remote])
+    assert visit(user, haproxy) == remote.address
+    assert set(log_in(haproxy).values()) == {local.address}
+    local.status = 500
+    wait_until(lambda: get_status(client, local).health == "down")
+    expected = remote if has_failover else local
+    wait_until(lambda: set(log_in(haproxy).values()) == {expected.address})
+    local.status = 200
+    wait_state(haproxy, local, "UP")
+    remote.stop()
+    assert visit(user, haproxy) == local.address
+
+
+def test_settings_of_the_service_apply(site, client):
     heavy, light, draining = apps = site.start_apps(3)
     backends = [{"address": heavy.address, "weight": 3}, light.address, {"address": draining.address, "draining": True}]
-    check = QUICK_CHECK | {"path": "/health?a='%41'#$b", "status": ["200-204", 401], "drainStatus": 404}
+    check = QUICK_CHECK | {"path": "/health?a='%41'#$b", "status": ["200-204", 401], "drainStatus": 418}
     attributes = "Path=/a%20b; SameSite=Lax"
-    haproxy = start_alone(
-        site, web_service(apps, backends=backends, check=check, cookieAttributes=attributes, **ISSUED)
+    _, haproxy = start_checked(
+        site, client, web_service(apps, backends=backends, check=check, cookieAttributes=attributes, **ISSUED)
     )
     assert Counter(log_in(haproxy, 8).values()) == {heavy.address: 6, light.address: 2}
     assert send(haproxy.port).headers["Set-Cookie"].partition("; ")[2] == attributes
     wait_until(lambda: check["path"] in heavy.paths, lambda: str(heavy.paths))
-    for status, state in (404, "NOLB"), (302, "DOWN"), (401, "UP"):
+    for status, state in (418, "DRAIN"), (401, "UP"), (302, "DRAIN"), (204, "UP"):
         heavy.status = status
-        wait_until(lambda state=state: read_states(haproxy)[heavy.address] == state, lambda: str(read_states(haproxy)))
+        wait_state(haproxy, heavy, state)
 
 
 def test_cookie_is_private_and_secure_with_tls(site):
@@ -181,7 +304,8 @@ def test_backend_is_reached_and_checked_with_its_protocol(site, tmp_path, protoc
         tls = {} if protocol == "h2c" else {"tls": {"ca": str(ca.path), "serverName": name}}
         services = web_service([], backends=[address], protocol=protocol, check=QUICK_CHECK, **tls, **ISSUED)
         haproxy = start_alone(site, services, read_example("haproxy/haproxy.cfg") + text)
-        wait_until(lambda haproxy=haproxy: re.search("L7OK|L6RSP", haproxy.run_command("show stat")))
+        wait_until(lambda haproxy=haproxy: re.search(":checks,.*(L7OK|L6RSP)", haproxy.run_command("show stat")))
+        wait_until(lambda haproxy=haproxy: re.search("(?m)^rocinante_web,.*L7", haproxy.run_command("show stat")))
         response = send(haproxy.port)
         assert response.status == status
         assert status != 200 or response.headers["X-Version"] == ("1.1" if protocol == "https" else "2.0")
@@ -198,7 +322,7 @@ def test_backend_is_reached_and_checked_with_its_protocol(site, tmp_path, protoc
 )
 def test_handover_logs_nobody_out(site, tmp_path, method, capsys):
     apps = site.start_apps(3)
-    services = web_service(apps, **LEARNED)
+    services = web_service(apps, **ISSUED)
     (file := tmp_path / "services.yaml").write_text(json.dumps({"services": services}))
     selection, marking = generate(file, "haproxy", "--handover").split("# In your own backend:")
     own = f"backend app\n  balance roundrobin\n  {method}\n"
@@ -222,7 +346,7 @@ def test_handover_logs_nobody_out(site, tmp_path, method, capsys):
         assert {user: visit(user, proxy) for user in reversed(users)} == users
 
 
-@pytest.mark.parametrize("name", ["web", "rpc", "blog"])
+@pytest.mark.parametrize("name", ["web", "rpc"])
 def test_haproxy_accepts_the_golden_services(tmp_path, name):
     (file := tmp_path / "rocinante.cfg").write_text(
         generate(ROOT / "tests/golden/services.yaml", "haproxy", f"--service={name}")

@@ -9,7 +9,7 @@ from unittest import mock
 
 from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
 from rocinante.agents.haproxy.agent_check import AgentCheckServer
-from rocinante.agents.haproxy.service_responder import DrainOptions
+from rocinante.agents.haproxy.optional_services import open_optional_services
 from rocinante.agents.state_file import JsonStateFile
 from rocinante.backends.records import CONNTRACK_AGENT, parse_backend_address
 from rocinante.client.backends import tracker
@@ -70,9 +70,7 @@ class AffinityHost(BalancerHost):
 
 
 class HaproxyHost(BalancerHost):
-    """HAProxy also runs a TCP check of its own."""
-
-    runs_checks = False
+    """HAProxy's own check decides only while the agent does not run."""
 
     def __init__(self, *arguments):
         super().__init__(*arguments)
@@ -80,9 +78,8 @@ class HaproxyHost(BalancerHost):
         self._saved = self._file.with_name("servers")
 
     async def _run_agent(self):
-        options = DrainOptions(float(self.settings.get("forgetAfter", "0s")[:-1]))
-        agent = AgentCheckServer(SimClient(self.network), "127.0.0.1:35011", JsonStateFile(self._saved), options)
-        agent._probe = self._probe
+        state, file = JsonStateFile(self._saved), open_optional_services(self._file)
+        agent = AgentCheckServer(SimClient(self.network), "127.0.0.1:35011", state, services_file=file)
         with mock.patch("asyncio.start_server", return_value=mock.Mock()):
             await agent.start()
         checks = asyncio.create_task(self._send_checks(agent))
@@ -91,10 +88,6 @@ class HaproxyHost(BalancerHost):
             await asyncio.sleep(0.5)
         await agent.stop()
         checks.cancel()
-
-    async def _probe(self, service, address):
-        if self._world.find_server(address).condition in (Condition.HEALTHY, Condition.UNHEALTHY):
-            service.returning.discard(address)
 
     async def _send_checks(self, agent):
         while self.has_proxy:
@@ -110,8 +103,8 @@ class HaproxyHost(BalancerHost):
 
     def _get_plan(self, service):
         servers = self._world.servers
-        accepting = (item for item in servers if item.condition in (Condition.HEALTHY, Condition.UNHEALTHY))
-        up = [item for item in accepting if (service, item) not in self._down]
+        passing = (item for item in servers if self.running.is_true or item.condition is Condition.HEALTHY)
+        up = [item for item in passing if (service, item) not in self._down]
         targets = [item.address for item in up if (service, item) not in self._weightless]
         return targets, [item.address for item in servers if item not in up]
 

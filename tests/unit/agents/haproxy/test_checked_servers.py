@@ -2,8 +2,9 @@
 
 import pytest
 
-from rocinante.agents.haproxy import constants
-from rocinante.agents.haproxy.checked_servers import CheckedServers, HaproxyServer
+from rocinante.agents.haproxy import checked_servers, constants
+from rocinante.agents.haproxy.checked_servers import HaproxyServer
+from rocinante.backends.policy import plan_from_view
 from rocinante.backends.settings import RemoteProxy
 from rocinante.backends.verdicts import ServiceVerdict
 from rocinante.backends.view import ServiceView
@@ -19,9 +20,16 @@ DRAINING = ENABLED._replace(states={A: BackendState.DRAINING})
 DISABLED = ENABLED._replace(states={A: BackendState.DISABLED})
 
 
+def create_servers(saved, now_s):
+    def make_plan(view, servers):
+        return plan_from_view(view, [server.address for server in servers])
+
+    return checked_servers.CheckedServers(saved, now_s, make_plan)
+
+
 @pytest.fixture
 def servers():
-    return CheckedServers([(S1, False), (S2, False)], 0)
+    return create_servers([(S1, False), (S2, False)], 0)
 
 
 def with_verdict(**fields):
@@ -57,9 +65,9 @@ def test_weight_is_restored_only_for_a_while_after_a_drain(servers):
 def test_next_process_ends_the_drain_of_its_predecessor(servers):
     servers.respond(S1, DRAINING, 0)
     assert servers.has_unsaved_drain
-    successor = CheckedServers(servers.export(), 0)
+    successor = create_servers(servers.export(), 0)
     assert [successor.respond(server, ENABLED, 0) for server in (S1, S2)] == [b"100% up\n", b"up\n"]
-    assert CheckedServers([], 0).respond(S1, ENABLED, 0) == b"100% up\n"
+    assert create_servers([], 0).respond(S1, ENABLED, 0) == b"100% up\n"
 
 
 @pytest.mark.parametrize(
@@ -67,17 +75,17 @@ def test_next_process_ends_the_drain_of_its_predecessor(servers):
     [(DRAINING, b"drain up\n"), (DISABLED, b"maint\n"), (with_verdict(holds_sessions=True), b"drain up\n")],
 )
 def test_ready_ends_only_a_state_that_an_agent_has_set(view, response):
-    servers = CheckedServers([(S2, False)], 0)
+    servers = create_servers([(S2, False)], 0)
     assert servers.respond(PLAIN, ENABLED, 0) == b"up\n"
     assert servers.respond(PLAIN, view, 1) == response
-    assert CheckedServers(servers.export(), 2).respond(PLAIN, ENABLED, 2) == b"ready up\n"
+    assert create_servers(servers.export(), 2).respond(PLAIN, ENABLED, 2) == b"ready up\n"
 
 
 def test_recent_enable_marker_ends_the_state_of_an_unknown_server():
     view = ENABLED._replace(enabled_ms={A: 0})
-    assert CheckedServers([], 0).respond(PLAIN, view, 0, 1_000) == b"ready up\n"
-    assert CheckedServers([], 0).respond(PLAIN, view, 0, constants.AGENT_CHECK_MARKER_MS) == b"up\n"
-    assert CheckedServers([(PLAIN, False)], 0).respond(PLAIN, view, 0, 1_000) == b"up\n"
+    assert create_servers([], 0).respond(PLAIN, view, 0, 1_000) == b"ready up\n"
+    assert create_servers([], 0).respond(PLAIN, view, 0, constants.AGENT_CHECK_MARKER_MS) == b"up\n"
+    assert create_servers([(PLAIN, False)], 0).respond(PLAIN, view, 0, 1_000) == b"up\n"
 
 
 def test_restarted_agent_confirms_only_after_it_has_updated_every_saved_server(servers):
@@ -93,7 +101,7 @@ def test_restarted_agent_confirms_only_after_it_has_updated_every_saved_server(s
 
 
 def test_agent_without_saved_state_waits_for_a_round_of_checks():
-    servers = CheckedServers([], 0)
+    servers = create_servers([], 0)
     servers.respond(S2, DRAINING, 0)
     assert "not yet seen" in servers.find_problem(1)
     servers.respond(S2, DRAINING, 5)
