@@ -17,6 +17,8 @@ BROAD_EXCEPTS: dict[str, str] = {
     "rocinante/client/shared_loop.py: SharedLoop._run": "thread entry point: logged and retried",
     "rocinante/client/affinity/workers.py: AffinityWorkers._run_worker_loop": "thread entry point: logged and retried",
     "rocinante/client/affinity/workers.py: AffinityWorkers._report_conflicts": "application callback: logged",
+    "rocinante/client/backends/check_rounds.py: CheckRounds._run": "thread entry point: it is the check's result",
+    "rocinante/client/lock.py: DistributedLock._on_lease_event": "application callback: logged",
     "rocinante/client/aio/bridge.py: drive_greenlet": "re-raised in the waiting caller",
     "rocinante/client/blocking_primitives.py: run_in_background.run_and_set_result": "re-raised in the waiting caller",
     "rocinante/client/rate_limit_sync.py: "

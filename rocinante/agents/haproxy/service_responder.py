@@ -69,7 +69,8 @@ class ServiceResponder:
         self, now_s: float, empty_tables: Container[str], *, is_replicating: bool, service_count: int = 0
     ) -> None:
         """Writes the report, even before the states are loaded, because the previous process's may be outdated."""
-        view, servers, checks = self.follower.view, self.servers, self.checks
+        view = self.follower.view
+        servers, checks = self.servers, self.checks
         pool = checks.pool
         servers.expire_plan(now_s)
         entries = self._build_entries(view, now_s, empty_tables, is_replicating=is_replicating)

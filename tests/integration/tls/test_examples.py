@@ -6,9 +6,9 @@ import subprocess
 import pytest
 
 from rocinante.net.secret import create_secret
-from tests.integration.client.test_go_example import build_go_example, needs_go
+from tests.integration.client.go_example import build_go_example, needs_go
 from tests.integration.node.helpers import install_secret
-from tests.integration.tls.test_secret import issue_token, run_command
+from tests.integration.tls.helpers import issue_token, run_command
 from tests.support.cluster import Cluster
 from tests.support.doc_examples import EXAMPLES_DIRECTORY
 from tests.support.nodejs import prepare_program

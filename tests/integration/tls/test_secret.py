@@ -1,9 +1,7 @@
 """Tests real clusters whose TLS and authentication come from the secret."""
 
-import os
 import ssl
 import subprocess
-import sys
 
 import httpx
 import pytest
@@ -14,29 +12,13 @@ from rocinante.errors import InvalidArgument, PermissionDenied, Unauthenticated,
 from rocinante.net.secret import create_secret
 from rocinante.net.tokens import bearer_header, read_client_token
 from tests.integration.node.helpers import FAST_TIMERS, are_connected, background_writes, install_secret, reload_config
+from tests.integration.tls.helpers import issue_token, run_command
 from tests.support.cluster import Cluster, allow_anonymous
 from tests.support.tools import requires
 
 pytestmark = pytest.mark.slow
 
 FAKETIME = "/usr/lib/x86_64-linux-gnu/faketime"
-
-
-def run_command(*arguments, token=None, **environment):
-    if token is not None:
-        environment["ROCINANTE_TOKEN"] = token
-    command = [sys.executable, "-m", "rocinante", *map(str, arguments)]
-    return subprocess.run(command, env=os.environ | environment, capture_output=True, text=True, check=False)
-
-
-def issue_token(cluster, name, permission):
-    """Adds a caller to the default access file as the manual does, and returns its token."""
-    access, file = cluster.directory / "access.yaml", cluster.directory / f"{name}.token"
-    result = run_command("--config", cluster.config, "access", "token", name, "--may", permission, "--save", file)
-    assert result.returncode == 0, result.stderr
-    with access.open("a") as output:
-        output.write(result.stdout)
-    return file.read_text().strip()
 
 
 @pytest.fixture(scope="module")
