@@ -25,6 +25,7 @@ lazy from rocinante.agents.affinity.proxy_config.options import ProxyOptions
 lazy from rocinante.agents.services.config import load_services
 lazy from rocinante.backends.settings import BackendName, Balance, Protocol, ServiceConfig
 lazy from rocinante.cli import haproxy_check
+lazy from rocinante.cli.ca_check import check_ca_files
 lazy from rocinante.cli.remote_backends import query_remote_backends
 
 app = typer.Typer(
@@ -128,8 +129,9 @@ def generate_config(
     The result is a part that your site includes, and its first lines show how. HAProxy loads its backends as a second
     file, and uses the HAProxy agent.
 
-    While the agent is down, the proxy sends an issued cookie to the backend that it names, and Envoy also hashes a
-    known key as the agent would. Other requests then fail, because a wrong backend would end the login."""
+    While the agent is down, the proxy sends an issued cookie to the backend that it names. It hashes the address of a
+    TCP or UDP client as the agent would, and Envoy also hashes a known key. Other requests then fail, because a wrong
+    backend would end the login."""
     is_nginx = proxy is ProxyKind.NGINX
     _check_options(
         ("--part", part, is_nginx or (proxy, part) == (ProxyKind.ENVOY, "script"), "to nginx, or as script to envoy"),
@@ -232,6 +234,7 @@ def check_site(
     has_services = not haproxy or services != DEFAULT_SERVICES_FILE or services.exists()
     configs = load_services(services) if has_services else {}
     problems, warnings = check_cookies(configs)
+    problems += check_ca_files(configs.values(), is_haproxy=bool(haproxy))
     problems += caddy_check.check_site(caddy, configs) if caddy else []
     if nginx:
         findings = nginx_check.check_site(nginx, configs.values())

@@ -1,7 +1,7 @@
 """Provides the TLS settings for the health checks of one service, and explains failed handshakes.
 
 An unusable CA file is no evidence against the backends. The checks then continue with its previous content. If
-there is none, they run without verification, so that this host still notices failures and recoveries."""
+there is none, they run without verification, and can only fail."""
 
 import asyncio
 import logging
@@ -56,7 +56,7 @@ class TrustLoader:
         except (OSError, ValueError) as error:
             if self._trust is None or settings != self._settings:
                 self._trust = CheckTrust(_create_context("", check.protocol.uses_http2))
-            effect = "the checks use its previous content" if self._trust.ca_digest else "the checks verify nothing"
+            effect = "the checks use its previous content" if self._trust.ca_digest else "no check can pass"
             problem = f"cannot use tls.ca ({_describe_file_error(error)}), so {effect}: {check.tls.ca}"
         if problem != self.problem:
             log.warning("%s: %s", self._service, problem or f"loaded tls.ca from {check.tls.ca}")

@@ -126,6 +126,8 @@ class BackendChecker:
         start_tick = next(self._ticks)
         was_enabled = self._is_enabled(backend)
         result = await check_backend(backend, check, host, trust.context if trust else None)
+        if trust and not trust.ca_digest and result.is_pass:
+            result = CheckResult(CheckOutcome.UNKNOWN, "the certificate cannot be verified without tls.ca")
         return _Observation(result, start_tick, next(self._ticks), was_enabled)
 
     def _is_enabled(self, backend: Backend) -> bool:

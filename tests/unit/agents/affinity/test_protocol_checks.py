@@ -175,8 +175,9 @@ async def test_unusable_ca_moves_no_session_and_vouches_for_no_backend(content, 
     host = Host(backend, check=make_check("https", ca))
     checker = BackendChecker(host.pool, CheckPacer(), list)
     await run_rounds(checker, host)
-    assert f"so the checks verify nothing: {ca.path}" in checker.trust.problem
+    assert f"so no check can pass: {ca.path}" in checker.trust.problem
     assert host.pool.records[backend].failure is None
+    assert host.pool.records[backend].passes == 0
     assert host.list_choices() == [backend]
     assert host.get_entry(backend).vote is Vote.UNCHECKED
     assert compute_check_group(host.pool) == 0
