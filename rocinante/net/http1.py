@@ -52,6 +52,7 @@ _REASON_PHRASES: Final = {
     405: "Method Not Allowed",
     413: "Content Too Large",
     429: "Too Many Requests",
+    425: "Too Early",
     431: "Request Header Fields Too Large",
     500: "Internal Server Error",
     501: "Not Implemented",

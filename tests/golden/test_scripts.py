@@ -10,6 +10,7 @@ import pytest
 import yaml
 
 from rocinante.agents.affinity import proxy_config
+from rocinante.agents.affinity.proxy_config.nginx_stream import render_script
 from tests.golden.outputs import DIRECTORY
 from tests.support.tools import requires
 
@@ -55,10 +56,11 @@ def test_stream_script_passes_eslint(tmp_path, monkeypatch):
         "extends": "eslint:recommended",
         "parserOptions": {"ecmaVersion": 2018, "sourceType": "module"},
         "rules": {"require-atomic-updates": "off"},  # ESLint 7 no longer recommends it
-        "globals": dict.fromkeys(("Buffer", "ngx", "setTimeout"), "readonly"),
+        "globals": dict.fromkeys(("Buffer", "ngx", "require", "setTimeout"), "readonly"),
     }
     (config := tmp_path / "eslintrc.json").write_text(json.dumps(settings))
-    lint("eslint", "--no-eslintrc", "--format=unix", "--config", config, SCRIPTS / "stream.js")
+    (script := tmp_path / "stream.js").write_text(render_script())
+    lint("eslint", "--no-eslintrc", "--format=unix", "--config", config, script)
 
 
 def test_running_agent_does_not_import_jinja2():

@@ -36,7 +36,7 @@ PROXY_WAIT_S: Final = 15
 FALLBACK_WAIT_MS: Final = 800
 """The same if it can route the cookie itself."""
 FALLBACK_RESPONSE_S: Final = 0.5
-"""Time after which the agent gives such a proxy the session's current backend, instead of waiting for a verdict."""
+"""Time after which the agent responds to such a proxy without a verdict, to show that it is running."""
 DEFAULT_ROUTES_DIRECTORY: Final = "/var/cache/rocinante-routes"
 FALLBACK_RETRIES: Final = 7
 """Number of other backends that the fallback of Caddy or Envoy tries if one accepts no connection."""

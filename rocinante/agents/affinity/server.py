@@ -67,6 +67,8 @@ _UNKNOWN_PATH: Final = (
     f"unknown path; use /ready, /metrics or /OPERATION/SERVICE with {', '.join((*_PROXY_OPERATIONS, *_METHODS))}"
 )
 _FALLBACK_QUERY: Final = re.compile(rb"(?:^|&)fallback=?([\d.:]{0,21})$")
+_NO_VERDICT_YET: Final = HttpReply(425)
+"""Makes a proxy repeat its call without the query `fallback`, and wait for longer."""
 _DELETE_QUERY: Final = re.compile(rb"delete=(\d{3})")
 
 
@@ -140,7 +142,12 @@ class AffinityHttpHandler:
                 return self._reject(503, error.message)
         if operation in _PROXY_OPERATIONS:
             result = self._defer(_run_proxy_operation(router, operation, request))
-            return _limit_wait(result, router, request) if fallback and router.service.config.is_issued else result
+            if not (fallback and router.service.config.is_issued):
+                return result
+            # A request that calls /retry has only one attempt, which must not go to a backend that may just have died.
+            return _limit_wait(
+                result, lambda: _NO_VERDICT_YET if operation == "retry" else _name_current(router, request)
+            )
         if request.method != (method := _METHODS[operation]):
             return self._reject(405, f"/{operation} requires {method}")._replace(headers=[("Allow", method)])
         if operation == "watch":
@@ -185,16 +192,21 @@ class AffinityHttpHandler:
         return HttpReply(status, f"{cause}\n")
 
 
+def _name_current(router: RequestRouter, request: HttpRequest) -> HttpReply | None:
+    backend = router.find_current(request)
+    return None if backend is None else _build_route_reply(backend)
+
+
 def _limit_wait(
-    result: asyncio.Future[HttpReply], router: RequestRouter, request: HttpRequest
+    result: asyncio.Future[HttpReply], build_early_reply: Callable[[], HttpReply | None]
 ) -> asyncio.Future[HttpReply]:
     """Responds before the proxy takes the agent for dead, because its fallback moves a session without a verdict."""
     loop = asyncio.get_running_loop()
     reply: asyncio.Future[HttpReply] = loop.create_future()
 
     def respond_early() -> None:
-        if not reply.done() and (backend := router.find_current(request)) is not None:
-            reply.set_result(_build_route_reply(backend))
+        if not reply.done() and (early_reply := build_early_reply()) is not None:
+            reply.set_result(early_reply)
 
     def forward(_: object) -> None:
         timer.cancel()

@@ -96,8 +96,8 @@ class ProxyHost(DirectoryHost):
         elif unit == "caddy":
             command += ["run", f"--config={self.root}/etc/caddy/Caddyfile"]
         elif unit == "envoy":
-            command += ["-c", f"{self.root}/etc/envoy/envoy.yaml"]
-            command += ["--config-yaml", (self.root / "etc/envoy/rocinante.yaml").read_text()]
+            command += ["-c", f"{self.root}/etc/envoy/rocinante.yaml"]
+            command += ["--config-yaml", (self.root / "etc/envoy/envoy.yaml").read_text()]
         process = subprocess.Popen(command, env=os.environ | {"NOTIFY_SOCKET": ""})
         self._processes[unit] = process
         wait_until(lambda: process.poll() is not None or accepts_connections(address), poll_s=0.05)

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from .files import Files, locate, read_file, write_files
 from .host import RELOAD_TIMEOUT_S, HostProblem, run, wait_until
+
+_ENVOY_SITE: Final = "/etc/envoy/envoy.yaml"
 
 
 def validate(proxy: str, files: Files) -> None:
@@ -28,9 +31,14 @@ def validate(proxy: str, files: Files) -> None:
 
 def _list_envoy_sources(files: Files) -> list[str]:
     """Only HTTP services, which have a script, need the site's configuration."""
-    texts = list(filter(None, files.values()))
-    part = next((text for text in texts if text.startswith("#")), "")
-    return [*["-c", str(locate("/etc/envoy/envoy.yaml"))] * (len(texts) > 1), "--config-yaml", part]
+    written = {path: text for path, text in files.items() if text}
+    sources = {path: text for path, text in written.items() if text.startswith("#")}
+    if len(written) > 1:
+        sources[_ENVOY_SITE] = read_file(_ENVOY_SITE) or ""
+    # Linux limits an argument to 128 KiB, so the larger file is passed by its path.
+    larger = max(sources, key=lambda path: len(sources[path]), default=_ENVOY_SITE)
+    merged = "".join(text for path, text in sources.items() if path != larger)
+    return ["-c", str(locate(larger)), "--config-yaml", merged or "{}"]
 
 
 def list_nginx_workers() -> dict[str, bool]:

@@ -16,15 +16,18 @@ from rocinante.agents.affinity.proxy_config.options import (
     ProxyOptions,
     compute_fingerprint,
     get_request_header,
+    get_resolved_weight,
     get_response_header,
 )
 from rocinante.agents.affinity.proxy_config.rendering import render_template
-from rocinante.backends.settings import BackendName, ServiceConfig
+from rocinante.backends.settings import ServiceConfig
 from rocinante.flows.session import SESSION_KEY_BYTES_MAX
 from rocinante.limits import MIB
 
 _LEASED_BYTES_MAX: Final = 8 * MIB
 """Size of a worker's table of leases, at which it starts a new one."""
+_RETRIES_MAX: Final = 16
+"""Number of retries that the `retry_policy` of a site's route can make."""
 _BROWSER_HEADERS: Final = ("x-forwarded-for", "user-agent", "origin", "sec-fetch-site", "sec-fetch-dest")
 """What the agent needs to decide on a cookie."""
 
@@ -34,14 +37,23 @@ _LuaTable = dict[str, object]
 def render_part(services: Sequence[ServiceConfig], options: ProxyOptions, *, has_leases: bool = True) -> str:
     """Returns the clusters and listeners of HTTP and TCP services. Raises InvalidArgument."""
     http_services = [service for service in services if not service.protocol.is_layer4]
+    tcp_services = [service for service in services if service.protocol.is_layer4]
     return render_template(
         "envoy/part.yaml.j2",
         (format_address,),
         http_services=http_services,
-        tcp_services=[service for service in services if service.protocol.is_layer4],
+        tcp_services=tcp_services,
         options=options,
         script=render_script(http_services, options, has_leases=has_leases, is_retry=True) if http_services else "",
+        tcp_script=_render_tcp_script(tcp_services, options),
+        RETRIES_MAX=_RETRIES_MAX,
     )
+
+
+def _render_tcp_script(services: Sequence[ServiceConfig], options: ProxyOptions) -> str:
+    settings: _LuaTable = {"WAIT_MS": 1000 * options.wait_s, "KEY_BYTES_MAX": SESSION_KEY_BYTES_MAX}
+    tables = {service.name: _describe_service(service, options) for service in services}
+    return _render_lua(tables, settings, ["envoy_hash.lua", "envoy_routes.lua", "envoy_tcp.lua"], "")
 
 
 def render_script(
@@ -58,8 +70,9 @@ def render_script(
         "KEY_BYTES_MAX": SESSION_KEY_BYTES_MAX,
     }
     has_known_keys = not all(service.is_issued or service.is_learned for service in services)
+    scripts = [*["envoy_hash.lua"] * has_known_keys, "envoy_routes.lua", "envoy.lua"]
     tables = {service.name: _describe_service(service, options) for service in services}
-    return _render_lua(tables, settings, [*["envoy_hash.lua"] * has_known_keys, "envoy.lua"], "--part script")
+    return _render_lua(tables, settings, scripts, "--part script")
 
 
 def render_handover(services: Sequence[ServiceConfig]) -> str:
@@ -97,9 +110,12 @@ def _describe_service(service: ServiceConfig, options: ProxyOptions) -> _LuaTabl
     table["routes"] = {key: route.backend for key, route in plan_file_routes(service).items()}
     if service.is_issued:
         return table | _describe_cookie(service)
-    named = (item.weight for item in service.backends if isinstance(item.address, BackendName))
     weights = {str(item.address): item.weight for item in service.backends}
-    return table | {"markers": _list_markers(service), "weights": weights, "resolved_weight": next(named, 1)}
+    return table | {
+        "markers": _list_markers(service),
+        "weights": weights,
+        "resolved_weight": get_resolved_weight(service),
+    }
 
 
 def _describe_cookie(service: ServiceConfig) -> _LuaTable:

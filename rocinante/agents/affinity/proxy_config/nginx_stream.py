@@ -17,6 +17,8 @@ from rocinante.agents.affinity.proxy_config.options import (
     compute_udp_idle_s,
     find_queue_target,
     format_local_address,
+    get_resolved_weight,
+    list_fallback_backends,
 )
 from rocinante.agents.affinity.proxy_config.rendering import read_script
 from rocinante.backends.settings import BackendConfig, BackendName, Protocol, ServiceConfig
@@ -47,7 +49,7 @@ def render_stream_part(
     )
     return render_nginx_template(
         "stream.conf.j2",
-        (format_server,),
+        (format_server, list_fallback_addresses),
         streams=[_describe_stream(service, options, base, has_queue=has_queue) for service in services],
         options=options,
         QUEUE_BYTES=QUEUE_BYTES,
@@ -57,7 +59,7 @@ def render_stream_part(
 
 def render_script() -> str:
     """Returns the script, which is the same for all services."""
-    return read_script("stream.js")
+    return "\n".join(map(read_script, ("stream.js", "stream_fallback.js")))
 
 
 def _derive_listeners(name: str, base: LocalAddress) -> list[str]:
@@ -76,6 +78,9 @@ def _describe_stream(service: ServiceConfig, options: ProxyOptions, base: LocalA
         "lookupUrl": agent_url,
         "extraPorts": service.extra_ports,
         "proxyProtocol": service.has_proxy_protocol,
+        "directory": options.format_routes_path(service),
+        "listVariable": f"{name}__listed",
+        "resolvedWeight": get_resolved_weight(service),
     }
     if service.protocol is Protocol.TCP:
         settings |= {"retryAddress": retry, "upstreamVariable": f"{name}__pool"}
@@ -88,6 +93,10 @@ def _describe_stream(service: ServiceConfig, options: ProxyOptions, base: LocalA
         }
         settings |= {"port": queue.port} if queue else {"lookupUrl": _format_url(lookup)}
     return _Stream(service, queue, settings, retry, lookup, resolver, queries)
+
+
+def list_fallback_addresses(service: ServiceConfig) -> list[BackendConfig]:
+    return [item for item in list_fallback_backends(service) if not isinstance(item.address, BackendName)]
 
 
 def format_server(item: BackendConfig, extra_port: int) -> str:

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.listeners import LocalAddress
-from rocinante.backends.settings import BackendConfig, Protocol, ServiceConfig
+from rocinante.backends.settings import BackendConfig, BackendName, Protocol, ServiceConfig
 from rocinante.errors import InvalidArgument
 from rocinante.flows import Backend
 
@@ -106,3 +106,8 @@ def get_response_header(service: ServiceConfig) -> str:
 
 def list_fallback_backends(service: ServiceConfig) -> Sequence[BackendConfig]:
     return [backend for backend in service.backends if not backend.is_draining] or service.backends
+
+
+def get_resolved_weight(service: ServiceConfig) -> int:
+    """Returns the weight that the fallback assumes for an address that the file does not list."""
+    return next((item.weight for item in service.backends if isinstance(item.address, BackendName)), 1)

@@ -310,9 +310,9 @@ class Site(ExitStack):
 
     def start_envoy(self, directory: Path, port: int, text: str, part: str = "") -> Proxy:
         config = directory / "envoy.yaml"
-        config.write_text(text)
+        config.write_text(part or text)
         arguments = ["-c", config, "--disable-hot-restart", "--concurrency", "1", "--log-level", "warning"]
-        arguments += ["--config-yaml", part] * bool(part)
+        arguments += ["--config-yaml", text] * bool(part)
         self.run(proxy := Proxy(directory, port, find_envoy() or "envoy", arguments))
         return proxy
 

@@ -156,11 +156,11 @@ def start_stream(site: Site, agent: Agent, *options: str, access: str = "", work
     return proxy
 
 
-def start_tcp_proxy(site: Site, kind: str, agent: Agent, name: str) -> Proxy:
+def start_tcp_proxy(site: Site, kind: str, agent: Agent, name: str, *options: str) -> Proxy:
     """Starts nginx or Envoy for one service."""
     if kind == "nginx":
-        return start_stream(site, agent, f"--service={name}")
-    arguments = [f"--agent=127.0.0.1:{agent.port}", f"--service={name}"]
+        return start_stream(site, agent, f"--service={name}", *options)
+    arguments = [f"--agent=127.0.0.1:{agent.port}", f"--service={name}", *options]
     text = generate(agent.directory / "services.yaml", "envoy", *arguments, wait_s=PATIENT_S)
     directory, admin_port = site.allocate()
     text += f"admin: {{address: {{socket_address: {{address: 127.0.0.1, port_value: {admin_port}}}}}}}\n"

@@ -1,5 +1,6 @@
 """Tests what is particular to the configurations of Caddy and Envoy."""
 
+import asyncio
 import gzip
 import http.client
 import socket
@@ -8,13 +9,17 @@ from unittest.mock import patch
 
 import pytest
 
+from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.server import AffinityHttpHandler
+from rocinante.agents.affinity.service import SessionService
+from rocinante.agents.services.constants import SERVICES_MAX
 from rocinante.cli.main import run
 from tests.integration.agents.affinity.browser import Browser
 from tests.integration.agents.affinity.generated import (
     PATIENT_S,
     find_current,
     generate,
+    load_envoy_site,
     needs_proxies,
     start_generated,
 )
@@ -276,3 +281,64 @@ def test_envoy_lease_is_for_one_session_and_ends_before_a_state_is_confirmed(sit
     command = ["backend", "drain", apps[0].address, "--deadline=1s", f"--wait={TIMEOUT_S}s"]
     assert run(["-c", ",".join(client.endpoints), *command]) == 0
     assert users[0].open(port).headers["X-Served-By"] == apps[1].address
+
+
+@pytest.mark.parametrize("kind", ["nginx", "caddy", "current-caddy", "envoy"])
+def test_upload_waits_for_the_verdict_on_a_backend_that_has_just_died(site, client, tmp_path, kind):
+    async def await_verdict(service, backend):
+        await asyncio.sleep(2 * constants.FALLBACK_WAIT_MS / 1000)  # the other observers are slow
+        return await original(service, backend)
+
+    original = SessionService._await_verdict
+    apps = {app.address: app for app in site.start_apps(2)}
+    services = web_service(apps.values(), issued=True, check=RARE_CHECKS)
+    with patch.object(SessionService, "_await_verdict", await_verdict), run_agent(client, tmp_path, services) as port:
+        proxy = start_generated(site, kind, Agent(tmp_path, port, "agent", []), wait_s=0)
+        user = Browser()
+        user.open(proxy.port)
+        apps.pop(user.open(proxy.port).headers["X-Served-By"]).stop()
+        response = user.open(proxy.port, "/", "x" * 3_000_000)
+        assert response.status == 200, proxy.process.log.read_text()
+        assert response.headers["X-Served-By"] in apps
+
+
+def start_envoy(site, agent, *replacements):
+    """Starts a variant of the manual's site, and returns its port."""
+    directory, port = site.allocate()
+    arguments = agent.directory / "services.yaml", "envoy", f"--agent=127.0.0.1:{agent.port}"
+    (directory / "rocinante.lua").write_text(generate(*arguments, "--part=script", wait_s=PATIENT_S))
+    text = load_envoy_site(directory, port)
+    for old, new in replacements:
+        assert old in text
+        text = text.replace(old, new)
+    return site.start_envoy(directory, port, text, generate(*arguments, wait_s=PATIENT_S)).port
+
+
+def test_envoy_retries_like_a_plain_cluster(site, client):
+    apps = {app.address: app for app in site.start_apps(2)}
+    agent = site.start_agent(client.endpoints, web_service(apps.values(), issued=True, check=RARE_CHECKS))
+    policy = "retry_policy: {retry_on: 5xx, num_retries: 3, retry_back_off: {base_interval: 0.001s}}"
+    forwarding = "stat_prefix: site\n          forward_client_cert_details: ALWAYS_FORWARD_ONLY"
+    port = start_envoy(site, agent, ("timeout: 0s", f"timeout: 0s, {policy}"), ("stat_prefix: site", forwarding))
+    user = Browser()
+    backend = apps.pop(user.open(port).headers["X-Served-By"])
+    backend.status = 500
+    assert user.open(port, "/with-agent").status == 500
+    assert backend.paths.count("/with-agent") == 4
+    agent.kill()
+    assert user.open(port, "/fallback").status == 500
+    assert backend.paths.count("/fallback") == 4
+    backend.stop()
+    response = send(port, "/", user.headers | {"X-Forwarded-Client-Cert": "Hash=1"})
+    assert response.headers["X-Served-By"] in apps
+    assert response.headers["X-Client-Cert"] == "Hash=1"
+
+
+def test_envoy_starts_with_the_most_services(site, client):
+    apps = site.start_apps(3)
+    backends = [app.address for app in apps]
+    services = {f"web{number or ''}": {"backends": backends, "check": False} for number in range(SERVICES_MAX)}
+    for name, service in services.items():
+        service |= {"cookie": f"route-{name}", "issued": True}
+    port = start_envoy(site, site.start_agent(client.endpoints, services))
+    assert Browser().open(port).headers["X-Served-By"] in backends

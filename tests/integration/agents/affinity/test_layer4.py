@@ -162,12 +162,10 @@ def test_nginx_serves_and_retries_backends_that_its_files_do_not_list(site, clie
     agent.reload({"db": describe("tcp", listen, [listed], check=RARE_CHECK, proxyProtocol=True)})
     assert visit(site, SOURCES[0], listen) == listed.address
     assert "nginx has stale files for db" in send(agent.port, "/ready").text
-    agent.kill()
-    assert visit(site, SOURCES[0], listen) == ""
 
 
 @needs_envoy
-def test_proxy_refuses_clients_without_a_decision_of_the_agent(site, client) -> None:
+def test_proxy_refuses_the_clients_that_the_agent_refuses(site, client) -> None:
     services, ports, backends = {}, {}, {}
     for name in ("nginx", "envoy", "udp"):
         port, extra, listen = free_ports(3)
@@ -193,9 +191,45 @@ def test_proxy_refuses_clients_without_a_decision_of_the_agent(site, client) -> 
 
     for name in services:
         assert_refused(name, "are drained or disabled")
-    agent.kill()
+
+
+@needs_envoy
+@pytest.mark.parametrize("has_routes", [False, True])
+def test_proxies_hash_clients_like_the_absent_agent(site, client, tmp_path, has_routes) -> None:
+    services, ports, backends = {}, {}, {}
+    for name in ("nginx", "envoy", "udp", "udp-ports"):
+        port, other_port, ports[name] = free_ports(3)
+        protocol, kind = ("udp", UdpBackend) if "udp" in name else ("tcp", TcpBackend)
+        backends[name] = [kind(site, host, port) for host in (*HOSTS, "::1")]
+        backends[name].append(kind(site, "127.0.2.4", other_port if name == "udp-ports" else port))
+        services[name] = describe(protocol, ports[name], backends[name], check=False)
+        services[name]["backends"][0] = {"address": backends[name][0].address, "weight": 3}
+    routes = [f"--routes-dir={tmp_path}"] * has_routes
+    agent = site.start_agent(client.endpoints, services, *routes)
     for name in services:
-        assert_refused(name, "agent does not respond")
+        start_tcp_proxy(site, "envoy" if name == "envoy" else "nginx", agent, name, *routes)
+
+    def list_backends(name):
+        sources = ["::1", *(f"127.0.1.{number}" for number in range(1, 41))]
+        if "udp" in name:
+            return [ask(connect(site, source, ports[name], socket.SOCK_DGRAM)) for source in sources]
+        return [visit(site, source, ports[name]) for source in sources]
+
+    for name in services:
+        assert set(list_backends(name)) == {item.address for item in backends[name]}
+    if has_routes:
+        for name in services:
+            disable(client, name, backends[name][1:2])
+            pattern = f"*@{backends[name][1].address}@*"
+            wait_until(lambda path=tmp_path / name, text=pattern: path.exists() and not list(path.glob(text)))
+    chosen = {name: list_backends(name) for name in services}
+    agent.kill()
+    assert {name: list_backends(name) for name in services} == chosen
+    for name in ("nginx", "envoy"):
+        backends[name][0].stop()
+        moved = list_backends(name)
+        assert all(moved)
+        assert {old for old, new in zip(chosen[name], moved, strict=True) if old != new} == {backends[name][0].address}
 
 
 def test_nginx_queues_datagrams_during_the_lookup(site, client) -> None:

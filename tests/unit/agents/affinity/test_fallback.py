@@ -9,7 +9,7 @@ from rocinante.agents.affinity import constants
 from rocinante.agents.affinity.cookies import format_marker, get_backend_tag
 from rocinante.agents.affinity.fallback import ProxyFallback
 from rocinante.agents.affinity.route_directory import KnownBackends, RouteDirectory, plan_routes
-from rocinante.agents.affinity.server import _limit_wait
+from rocinante.agents.affinity.server import _limit_wait, _name_current
 from rocinante.backends.settings import BackendConfig
 from rocinante.cli.main import run
 from rocinante.formats.backends import BackendChanges, BackendState, ServiceStatus
@@ -62,7 +62,7 @@ def test_proxy_may_be_serving_while_its_owner_listens_or_is_unknown():
 
 def test_proxy_gets_the_current_backend_while_the_verdict_is_open(monkeypatch):
     async def request():
-        return await _limit_wait(asyncio.Future(), mock.Mock(find_current=lambda _: A), None)
+        return await _limit_wait(asyncio.Future(), lambda: _name_current(mock.Mock(find_current=lambda _: A), None))
 
     monkeypatch.setattr(constants, "FALLBACK_RESPONSE_S", 0)
     assert asyncio.run(request()).headers == (("X-Affinity-Backend", str(A)),)

@@ -38,37 +38,6 @@ local function forward(handle, headers, backend, may_retry, response)
   if may_retry then headers:replace("x-envoy-retry-on", "connect-failure") end
 end
 
--- Returns the backend and the marker for a key of the route directory (route_directory.py).
-local function read_route(service, key)
-  local file = io.open(service.directory .. "/" .. key)
-  if not file then return nil end
-  local text = file:read("*a")
-  file:close()
-  return text:match("@(.+)@(.+)")
-end
-
--- Returns a function like `read_route`, which also knows the routes of this file.
-local function open_routes(service)
-  local is_current = next(service.markers) == nil    -- a directory that knows no backend of this file is outdated
-  for _, marker in pairs(service.markers) do is_current = is_current or read_route(service, get_tag(marker)) ~= nil end
-  return function(key)
-    local backend, marker
-    if is_current then backend, marker = read_route(service, key) end
-    return backend or service.routes[key], marker or service.markers[service.routes[key]]
-  end
-end
-
--- Returns the backends in the order of the attempts, which begins with `key`, and their markers.
-local function list_attempts(read, key)
-  local backends, markers = {}, {}
-  local backend, marker = read(key)
-  while backend and not markers[backend] do
-    backends[#backends + 1], markers[backend] = backend, marker
-    backend, marker = read("not-" .. backend)
-  end
-  return backends, markers
-end
-
 -- The header x-affinity-fallback has the number of attempts so far, and the choice for a new user.
 local function fall_back(handle, service, key, state)
   local headers, read = handle:headers(), open_routes(service)
@@ -81,7 +50,8 @@ local function fall_back(handle, service, key, state)
   if key and not service.is_issued then sort_by_hash(service, key, backends) end
   local backend = backends[attempt]
   if not backend then return handle:respond({[":status"] = "503"}, "no backend without the affinity agent\n") end
-  headers:replace("x-affinity-fallback", attempt .. " " .. digit)
+  -- The site's attempt does not count, because its route may also retry a response of the user's backend.
+  headers:replace("x-affinity-fallback", (IS_RETRY and attempt or 0) .. " " .. digit)
   -- An unknown cookie may be valid at another host, and so may one whose backend this host cannot reach.
   local is_kept = tag and (not is_known or read_route(service, "keep-" .. tag))
   local has_moved = format and not is_kept and get_tag(markers[backend]) ~= tag
@@ -118,6 +88,7 @@ function envoy_on_request(handle)
   local operation = (IS_RETRY or not is_repeatable) and "retry" or "route"
   local query = not IS_RETRY and service.routes and "?fallback="
   local decision = call_agent(handle, service, operation, request, query, not IS_RETRY and service.is_issued and COOKIE_WAIT_MS)
+  if decision[":status"] == "425" then decision = call_agent(handle, service, operation, request) end    -- no verdict yet
   local backend, lease_ms = decision["x-affinity-backend"], tonumber(decision["x-affinity-lease"] or "")
   if lease_ms then    -- it began before the call, so it ends before the agent expects it to
     leased_bytes = leased_bytes + #key + 200

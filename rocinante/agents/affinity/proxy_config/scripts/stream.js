@@ -18,13 +18,13 @@ function findExtraPort(settings, port) {
     return settings.extraPorts.includes(Number(port)) ? Number(port) : 0;
 }
 
-// Returns the client's backend, or "" if the agent refuses the client or does not respond.
-async function lookUp(s, settings, operation, client) {
+// Returns the client's backend, or "" if the agent refuses the client. `failures` counts its attempts so far.
+async function lookUp(s, settings, operation, client, failures) {
     const headers = {"Host": "agent", "X-Affinity-Config": settings.fingerprint, "X-Affinity-Key": client};
     for (let attempt = 1; ; attempt++) {
         const startedMs = Date.now();
         try {
-            const reply = await ngx.fetch(`${settings.lookupUrl}/${operation}/${settings.name}`, {headers});
+            const reply = await ngx.fetch(`${settings.lookupUrl}/${operation}/${settings.name}?fallback=`, {headers});
             if (reply.ok) return reply.headers.get("X-Affinity-Backend") || "";
             const cause = await reply.text();
             s.error(`the affinity agent has no backend for ${settings.name}: ${cause.trim()}`);
@@ -33,7 +33,7 @@ async function lookUp(s, settings, operation, client) {
             // A restarting agent can reset a connection. A timeout is not repeated.
             if (attempt === 3 || Date.now() - startedMs > 500) {
                 s.error(`the affinity agent does not respond: ${error.message}`);
-                return "";
+                return sortByHash(s, settings, client)[failures] || "";
             }
         }
     }
@@ -54,20 +54,20 @@ function connectUpstream(s, name, extraPort) {
 async function route(s) {
     const settings = readSettings(s);
     const extraPort = findExtraPort(settings, s.variables.server_port);
-    let backend = await lookUp(s, settings, "route", s.remoteAddress);
+    let backend = await lookUp(s, settings, "route", s.remoteAddress, 0);
     if (backend && settings.retryAddress) {
         s.variables.rocinante__backend = backend;
         const upstream = s.variables[settings.upstreamVariable];
         if (upstream) return connectUpstream(s, upstream, extraPort);
         // Only an upstream can retry, so the agent tests a backend that has none.
-        backend = await lookUp(s, settings, "retry", s.remoteAddress);
+        backend = await lookUp(s, settings, "retry", s.remoteAddress, 0);
     }
     connect(s, backend, extraPort);
 }
 
 async function routeAgain(s, client, port) {
     const settings = readSettings(s);
-    const backend = await lookUp(s, settings, "retry", client);
+    const backend = await lookUp(s, settings, "retry", client, 1);
     connect(s, backend, findExtraPort(settings, port));
 }
 
@@ -116,7 +116,7 @@ async function answerQuery(s, query) {
     let end = 12;
     for (; query[end]; end += query[end] + 1) labels.push(query.toString("utf8", end + 1, end + 1 + query[end]));
     const type = query[end + 2];
-    const backend = await lookUp(s, settings, "route", labels.slice(0, -2).join(".").replace(/-/g, ":"));
+    const backend = await lookUp(s, settings, "route", labels.slice(0, -2).join(".").replace(/-/g, ":"), 0);
     let address = backend ? packAddress(getHost(backend)) : [];
     if (backend && getPort(backend) !== settings.port) {
         s.error(`cannot reach ${backend}, because this configuration requires the port ${settings.port}`);

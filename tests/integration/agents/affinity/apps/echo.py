@@ -72,6 +72,8 @@ class _Handler(BaseHTTPRequestHandler):
         if self.path in ("/login", "/slow-login", "/events", "/download", "/socket"):
             self.send_header("Set-Cookie", "theme=dark; Expires=Fri, 01 Jan 2100 00:00:00 GMT")
             self.send_header("Set-Cookie", f"sid={secrets.token_hex()}; HttpOnly")
+        if certificate := self.headers["X-Forwarded-Client-Cert"]:
+            self.send_header("X-Client-Cert", certificate)
         if self.path == "/initialize":
             self.send_header("Mcp-Session-Id", secrets.token_hex())
         for name, value in self.app.extra_headers:
