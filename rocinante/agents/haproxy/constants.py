@@ -6,10 +6,8 @@ DEFAULT_LISTEN_ADDRESS: Final = "127.0.0.1:35010"
 """Default listen address of the agent, as it appears in HAProxy's configuration."""
 DEFAULT_AGENT_CHECK_ADDRESS: Final = "127.0.0.1:35011"
 LOCAL_PEER_ADDRESS: Final = "127.0.0.1:25012"
-"""Where a HAProxy with the generated configuration receives the tables of its old process in a reload."""
-HEALTH_ADDRESS: Final = "127.0.0.1:25013"
-"""Where it responds to its own health checks. HAProxy does not start if a port is in use, so these two are below the
-ephemeral ports."""
+"""Where a HAProxy with the generated configuration receives the tables of its old process in a reload. HAProxy does not
+start if the port is in use, so it is below the ephemeral ports."""
 CHECKING_RESPONSE: Final = "checking"
 AGENT_ABSENT_AFTER_S: Final = 5
 """The response with which the agent says that it checks a service, and the time without it after which HAProxy's own

@@ -154,13 +154,13 @@ class GeneratedBalancer(HaproxyProcess):
     `states` is the directory of the agent's control socket."""
 
     def __init__(self, states: Path, directory: Path, generated: str, peer_port: int, check_port: int, site: str = ""):
-        self.port, own_port, health_port = free_ports(3)
+        self.port, own_port = free_ports(2)
         self.directory = directory
         site = (site or read_example("haproxy/haproxy.cfg")).replace(":::80 v4v6", f"{ADDRESS}:{self.port}")
         super().__init__(directory, f"lb{self.port}", site)
-        ports = {"35010": peer_port, "35011": check_port, "25012": own_port, "25013": health_port}
+        ports = {"35010": peer_port, "35011": check_port, "25012": own_port, "25011": own_port - 1}
         pattern = (
-            rf"(?m)^( +(?:peer|bind|server agent|default-server|http-check connect addr) .*?)\b({'|'.join(ports)})\b"
+            rf"(?m)^( +(?:peer|bind|server agent|default-server|tcp-check connect addr) .*?)\b({'|'.join(ports)})\b"
         )
         generated = re.sub(pattern, lambda match: f"{match[1]}{ports[match[2]]}", generated)
         self.files = [self._config_path, directory / "rocinante.cfg"]

@@ -58,6 +58,7 @@ def start_checked(site, client, services, **options):
     agent, peer_port = site.start_haproxy_agent(client.endpoints)
     haproxy = site.start_haproxy(agent, peer_port, services, **options)
     wait_until(lambda: re.search(r":agent,agent,.*,L7OK,", haproxy.run_command("show stat")))
+    wait_until(client.backends.list, "the agent has listed its backends")
     return agent, haproxy
 
 
