@@ -14,7 +14,6 @@ from rocinante.client.key_events import KvEvent
 from rocinante.client.key_types import (
     KV_COMPACT,
     KV_DELETE,
-    KV_GRANT_LEASE,
     KV_PUT,
     KV_RANGE,
     UNBOUNDED_RANGE_END,
@@ -31,6 +30,7 @@ from rocinante.client.key_types import (
 )
 from rocinante.client.key_write_results import CompactResult, DeleteResult, PutResult
 from rocinante.client.kv_watch import KvWatch
+from rocinante.client.ttl_leases import grant_ttl_lease
 from rocinante.errors import Internal, InvalidArgument, ResourceExhausted
 from rocinante.pb.etcd import rpc_pb2
 lazy from rocinante.client import txn
@@ -90,9 +90,7 @@ class KvClient:
         request = put_request(key, value, previous=previous, keep_value=keep_value)
         deadline = self._connection.caller.deadline(timeout_s)
         if ttl is not None:
-            # If the response is lost, the retry grants a second lease, and the first one simply expires.
-            lease_request = rpc_pb2.LeaseGrantRequest(TTL=ttl_to_seconds(ttl))
-            request.lease = self._connection.read(KV_GRANT_LEASE, lease_request, deadline).ID
+            request.lease = grant_ttl_lease(self._connection, ttl_to_seconds(ttl), deadline)
         return PutResult.from_pb(self._connection.write(KV_PUT, request, deadline))
 
     def _put_if_absent(

@@ -12,7 +12,6 @@ from typing import Final, Self
 from rocinante.client.connection import Connection
 from rocinante.client.key_types import (
     KV_END_LEASE,
-    KV_GRANT_LEASE,
     KV_TXN,
     RangeResult,
     Ttl,
@@ -23,6 +22,7 @@ from rocinante.client.key_types import (
     ttl_to_seconds,
 )
 from rocinante.client.key_write_results import DeleteResult, PutResult, TxnResult
+from rocinante.client.ttl_leases import grant_ttl_lease
 from rocinante.errors import InvalidArgument, RocinanteError
 from rocinante.pb.etcd import rpc_pb2
 
@@ -182,8 +182,7 @@ class Txn:
         request, leases = self.request(), dict[int, int]()
         for ttl_put in _iter_puts_with_ttl((*request.success, *request.failure)):
             if ttl_put.lease not in leases:
-                lease_request = rpc_pb2.LeaseGrantRequest(TTL=-ttl_put.lease)
-                leases[ttl_put.lease] = self._connection.read(KV_GRANT_LEASE, lease_request, deadline).ID
+                leases[ttl_put.lease] = grant_ttl_lease(self._connection, -ttl_put.lease, deadline)
             ttl_put.lease = leases[ttl_put.lease]
         call = self._connection.write if _has_writes(request) else self._connection.read
         response = call(KV_TXN, request, deadline)

@@ -113,7 +113,7 @@ class CommandApplier:
             CommandKind.LINK_EPOCH: partial(recovery.start_log_epoch, state),
             CommandKind.LINK_REWIND: partial(recovery.apply_link_rewind, state),
             CommandKind.LINK_RECOVER: self._make_flow_handler(recovery.apply_link_recover),
-            CommandKind.LINK_EXPIRE_KEYS: self._expire_retired_keys,
+            CommandKind.LINK_EXPIRE_KEYS: self._expire_remote_keys,
             CommandKind.LINK_DROP: self._make_flow_handler(importing.apply_link_drop),
             CommandKind.FLOW_END_WHERE: self._make_flow_handler(flow_causal_order.apply_flow_end_where),
             CommandKind.FLOW_RELEASE: self._make_flow_handler(flow_decisions.apply_flow_release),
@@ -487,9 +487,9 @@ class CommandApplier:
         self._stick_changes += imported_changes.sticks
         return int(imported_changes.is_applied)
 
-    def _expire_retired_keys(self, body: memoryview) -> CommandValue:
+    def _expire_remote_keys(self, body: memoryview) -> CommandValue:
         merger = KeyMerger(self._state.replicated_keys, self._state.store)
-        changes = merger.expire_retired_keys(*decode_key_expiry(body))
+        changes = merger.expire_remote_keys(*decode_key_expiry(body))
         if changes is None:
             return 0
         self._kv_runs.append(KvRevisionRange.from_revisions([changes]))

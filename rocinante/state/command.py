@@ -134,7 +134,7 @@ class CommandKind(IntEnum):
     STICK_EXPIRE = 66
     """Removes the expired stick table entries in a row range."""
     LINK_EXPIRE_KEYS = 72
-    """Deletes replicated keys whose leases belong to a retired datacenter. Requires cluster version 6."""
+    """Deletes replicated keys whose leases belong to an absent datacenter. Requires cluster version 6."""
     LEASE_GRANT = 80
     """Creates a lease. The LEASE_* commands require cluster version 2, and `leases.py` defines their bodies."""
     LEASE_REVOKE = 81

@@ -13,6 +13,7 @@ ROWS: Final = "state/stick_tables/rows.py"
 DIGEST: Final = "state/datacenter_links/shared_digest.py"
 VERIFICATION: Final = "server/datacenter_links/verification.py"
 SCENARIOS: Final = "tests/integration/links/test_shared_data.py"
+KEY_EXPIRY = "server/datacenter_links/key_expiry.py"
 KEY_RULES: Final = "tests/unit/state/test_link_key_rules.py"
 STICK_RULES: Final = "tests/unit/state/test_link_stick_rules.py"
 KEY_TESTS: Final = "tests/unit/state/test_replicated_keys.py"
@@ -160,8 +161,20 @@ LINK_KEYS: Final = (
     rule_mutant(
         "K5",
         "retirement ignores the hold time",
-        ("server/datacenter_links/retired_keys.py", " + config.links.hold_seconds", ""),
+        (KEY_EXPIRY, "now_s + hold_s)", "now_s)"),
         test=f"{SCENARIOS}::test_leased_key_expires_once_its_datacenter_is_retired",
+    ),
+    rule_mutant(
+        "K5",
+        "a silent datacenter loses the keys whose leases it may renew",
+        (KEY_EXPIRY, " if is_retired or is_ttl_lease(lease.id)", ""),
+        test=f"{SCENARIOS}::test_key_with_a_ttl_expires_while_its_datacenter_is_silent",
+    ),
+    rule_mutant(
+        "K5",
+        "a datacenter that runs counts as silent",
+        (KEY_EXPIRY, "heard_s.get(name, -math.inf) + hold_s", "-math.inf"),
+        test=f"{SCENARIOS}::test_key_with_a_ttl_expires_while_its_datacenter_is_silent",
     ),
     rule_mutant(
         "K5",

@@ -28,9 +28,9 @@ from rocinante.server.datacenter_links.admin import (
 )
 from rocinante.server.datacenter_links.catch_up import GATE_S_MAX, CatchUpTracker
 from rocinante.server.datacenter_links.dialer import LinkDialer, ReplicationWaiter
+from rocinante.server.datacenter_links.key_expiry import RemoteKeyExpiry
 from rocinante.server.datacenter_links.progress import InboundLinkMetrics, stored_replica_age_ms
 from rocinante.server.datacenter_links.recovery import FlowRecovery
-from rocinante.server.datacenter_links.retired_keys import RetiredKeyExpiry
 from rocinante.server.datacenter_links.subscriber import LinkSubscriber
 from rocinante.server.datacenter_links.subscriber_registry import (
     LogIndexTimeline,
@@ -416,10 +416,10 @@ class LinkManager:
 
     async def _run_maintenance(self) -> None:
         """Runs the leader's link maintenance loop: starts the epoch of this term, updates the replicated key prefixes,
-        deletes flows that were absent from the last full sync, and expires the keys of retired datacenters."""
+        deletes flows that were absent from the last full sync, and expires the keys of absent datacenters."""
         start_s = self._monotonic()
         state = self._node.state
-        retired_keys = RetiredKeyExpiry(self._node, self._monotonic)
+        remote_keys = RemoteKeyExpiry(self._node, self._monotonic)
         needs_epoch = True  # the state keeps the previous epoch until an entry of this term is applied
         while True:
             try:
@@ -430,7 +430,8 @@ class LinkManager:
                 for origin, import_state in state.imports.items():
                     if import_state.sweeping:
                         await self._sweep_stale_flows(origin)
-                await retired_keys.expire_keys(self._config)
+                heard_s = {name: metrics.heard_s for name, metrics in self._metrics.items()}
+                await remote_keys.expire_keys(self._config, heard_s)
             except RocinanteError as error:
                 logger.debug("link maintenance failed, will retry: %s", error)
             await asyncio.sleep(_POLL_INTERVAL_S)

@@ -58,6 +58,11 @@ class InboundLinkMetrics:
         """Callback that returns how many bytes of an incomplete message have been received."""
         self._partial_progress = (0, 0.0)
 
+    @property
+    def heard_s(self) -> float:
+        """The time at which the source was last known to run. A hub goes on sending messages without it."""
+        return self.last_message_s - self.transit_ms / 1000
+
     def lag_ms(self, now: float) -> int:
         """Returns the replication lag in milliseconds, which keeps growing while no messages arrive. Only valid after
         the first message."""

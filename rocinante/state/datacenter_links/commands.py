@@ -323,7 +323,7 @@ def encode_replicated_prefixes(local_datacenter: str, prefixes: Iterable[bytes])
 
 
 def encode_key_expiry(datacenter: str, keys: Iterable[bytes]) -> bytes:
-    """Encodes the body of a LINK_EXPIRE_KEYS command: `u8 length | retired datacenter | (u16 length | key)…`."""
+    """Encodes the body of a LINK_EXPIRE_KEYS command: `u8 length | absent datacenter | (u16 length | key)…`."""
     return encode_origin(datacenter) + b"".join(map(encode_prefixed_bytes, keys))
 
 

@@ -35,7 +35,7 @@ from rocinante.state.datacenter_links.commands import (
 from rocinante.state.datacenter_links.shared_digest import SharedDataDigest
 from rocinante.state.replicated_keys.export import KeySyncChunk, PrefixSyncReader, WriterProgress, build_progress_frames
 from rocinante.state.replicated_keys.keys import WriteConflict
-from rocinante.state.replicated_keys.writes import decode_version_stamp, has_lease
+from rocinante.state.replicated_keys.writes import KeyLease, decode_version_stamp, has_lease
 from rocinante.state.replicated_state import ReplicatedState
 from rocinante.state.stick_tables.commands import StickTableChange
 from rocinante.state.stick_tables.link_codec import (
@@ -173,8 +173,8 @@ class LinkExportReads:
         with self.lock:
             return tuple(reversed(self._state.replicated_keys.conflicts))
 
-    def scan_leased_keys(self, datacenter: str) -> Iterator[dict[bytes, int]]:
-        """Yields the replicated keys whose leases belong to `datacenter`, with their TTLs in seconds. Each step scans a
+    def scan_leased_keys(self, datacenter: str) -> Iterator[dict[bytes, KeyLease]]:
+        """Yields the replicated keys whose leases belong to `datacenter`, with those leases. Each step scans a
         bounded number of keys, and may find none."""
         keys = self._state.replicated_keys
         with self.lock:
@@ -183,9 +183,7 @@ class LinkExportReads:
         while chunk := list(islice(items, KV_CHUNK_KEYS)):
             stamps = [(key, decode_version_stamp(encoded)) for key, encoded in chunk if has_lease(encoded)]
             yield {
-                key: stamp.lease.ttl_s
-                for key, stamp in stamps
-                if stamp.lease and keys.get_lease_owner(stamp) == datacenter
+                key: stamp.lease for key, stamp in stamps if stamp.lease and keys.get_lease_owner(stamp) == datacenter
             }
 
     def shared_digest(self, data_slice: pb.LinkSlice, now_ms: int) -> SharedDataDigest:

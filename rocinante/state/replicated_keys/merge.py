@@ -127,7 +127,7 @@ class KeyMerger:
             self._forward_accepted_writes(prefix_state, accepted, frame.floor)
         return events
 
-    def expire_retired_keys(self, datacenter: str, keys: Iterable[bytes]) -> KvRevisionChanges | None:
+    def expire_remote_keys(self, datacenter: str, keys: Iterable[bytes]) -> KvRevisionChanges | None:
         """Deletes those of `keys` whose leases still belong to `datacenter`. Like any expiry, each deletion is as old
         as the write that it deletes. Returns the events."""
         for key in dict.fromkeys(key for key in keys if key and key.startswith(self._keys.prefixes)):
@@ -203,7 +203,7 @@ class KeyMerger:
         if local_stamp is not None:
             local = ReplicatedKeyEntry(key, local_stamp, local_value)
             if wins and value is None and stamp.lease and current is not None and current.lease == stamp.lease.id:
-                # Another datacenter regards this one as retired, but the lease is alive.
+                # Another datacenter regards this one as absent, but the lease is alive.
                 self._keys.reissue_write(prefix_state, local, stamp, max(stamp.ms, local_stamp.ms))
                 return False
             is_later = self._is_later(stamp, local_stamp)

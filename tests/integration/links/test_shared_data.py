@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from rocinante.formats.datacenter_links import LinkAction
+from rocinante.formats.ttl_leases import create_ttl_lease_id
 from rocinante.state.stick_tables import constants as stick_constants
 from tests.sim.cluster.wan import Wan
 from tests.sim.failover.plan import Disk, generate_plan
@@ -147,6 +148,36 @@ def test_leased_key_expires_once_its_datacenter_is_retired(*, forgets: bool, lif
         run.sleep(lifetime_s - 0.5)
         assert len(two.get_keys()) == 2
         run.wait(lambda: two.get_keys() == {b"shared/permanent": 1}, 3)
+
+    Script(script).run()
+
+
+def test_key_with_a_ttl_expires_while_its_datacenter_is_silent() -> None:
+    def script(run: Script, one: Site, two: Site) -> None:
+        def put_status(version: int) -> None:
+            one.grant_lease(lease_id := create_ttl_lease_id(), 4)
+            one.put_key(b"shared/status", version, lease_id)
+
+        def run_for(seconds: int, version: int, *, has_status: bool = True) -> None:
+            for _ in range(seconds):
+                put_status(version)
+                one.renew_lease(7)
+                for _ in range(10):
+                    run.sleep(0.1)
+                    assert not has_status or b"shared/status" in two.get_keys()
+
+        one.grant_lease(7, 4)
+        one.put_key(b"shared/lock", 1, 7)
+        put_status(1)
+        run.wait(lambda: len(two.get_keys()) == 2)
+        run_for(20, 1)
+        run.wan.partitioned = {("dc1", "dc2"), ("dc2", "dc1")}
+        run_for(12, 2)  # the hold time is 10 s
+        run_for(4, 2, has_status=False)
+        assert two.get_keys() == {b"shared/lock": 1}
+        run.wan.partitioned = set()
+        run_for(15, 3, has_status=False)
+        assert one.get_keys() == two.get_keys() == {b"shared/lock": 1, b"shared/status": 3}
 
     Script(script).run()
 

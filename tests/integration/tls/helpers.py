@@ -12,10 +12,11 @@ def run_command(*arguments, token=None, **environment):
     return subprocess.run(command, env=os.environ | environment, capture_output=True, text=True, check=False)
 
 
-def issue_token(cluster, name, permission):
+def issue_token(cluster, name, *permissions):
     """Adds a caller to the default access file as the manual does, and returns its token."""
     access, file = cluster.directory / "access.yaml", cluster.directory / f"{name}.token"
-    result = run_command("--config", cluster.config, "access", "token", name, "--may", permission, "--save", file)
+    options = [f"--may={permission}" for permission in permissions]
+    result = run_command("--config", cluster.config, "access", "token", name, *options, "--save", file)
     assert result.returncode == 0, result.stderr
     with access.open("a") as output:
         output.write(result.stdout)

@@ -169,7 +169,7 @@ def test_rolled_back_datacenter_keeps_lost_replaced_and_new_keys() -> None:
     assert one.keys() == expected
     connect(one, two)
     assert one.keys() == two.keys() == expected
-    assert list(two.machine.scan_leased_keys("dc1")) == [{b"k/lock": 4}]
+    assert [leases[b"k/lock"].ttl_s for leases in two.machine.scan_leased_keys("dc1")] == [4]
 
 
 # --- leases
@@ -287,7 +287,7 @@ def test_live_lease_defeats_expiry_by_another_datacenter() -> None:
     assert two.do(CommandKind.LINK_EXPIRE_KEYS, encode_key_expiry("dc1", LOCK)) == 1
     connect(one, two)
     assert (two.keys(), one.machine.revision) == (LOCK, revision)
-    assert list(two.machine.scan_leased_keys("dc1")) == [{b"k/lock": 4}]
+    assert [leases[b"k/lock"].ttl_s for leases in two.machine.scan_leased_keys("dc1")] == [4]
     two.delete(b"k/lock")
     connect(one, two)
     assert one.keys() == {}, "a client may still delete it"

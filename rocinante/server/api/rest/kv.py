@@ -12,6 +12,7 @@ from typing import Final
 from rocinante import limits
 from rocinante.errors import FailedPrecondition, InvalidArgument, NotFound
 from rocinante.formats.key_json import bytes_to_json, kv_to_json
+from rocinante.formats.ttl_leases import create_ttl_lease_id
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.server.api.handlers import keys
 from rocinante.server.api.handlers.context import parse_integer
@@ -194,7 +195,7 @@ def put_key(ctx: RestContext) -> RestResponse:
     async def write_key() -> ProposalOutcome:
         if ttl_s:
             await keys.validate_put(ctx, put)  # validate the write before granting a lease for it
-            put.lease, _ = await keys.grant_lease(ctx, ttl_s, is_multi_command=True)
+            put.lease, _ = await keys.grant_lease(ctx, ttl_s, create_ttl_lease_id(), is_multi_command=True)
         if condition is None:
             return await keys.put(ctx, put)
         return await _execute_conditional(ctx, condition, rpc_pb2.RequestOp(request_put=put))
