@@ -7,7 +7,8 @@ site's feature had its effect, so that two equally broken sites cannot pass.
 The sites are written for the generated configuration. The *native* proxy defines the same upstreams or snippets with
 its own stickiness (`deployments.py`).
 
-`test_guarantees.py` takes the other direction: one site per proxy (`rules.py`), in each form (`forms.py`)."""
+`test_guarantees.py` takes the other direction: one site per proxy (`rules.py`), in each form (`forms.py`).
+`test_promises.py` has the guarantees that need two datacenters (`fleet.py`)."""
 
 import pytest
 

@@ -99,6 +99,7 @@ def test_known_sessions_write_nothing_and_move_only_to_a_working_backend(site: S
     agent.wait_status(claims=len(records), reassignments=0, renewals=0, sessions=len(KEYS))
 
     agent.reload(web_service(apps, check=False))
+    agent.wait_status(backends_up=2)
     for app in apps:
         assert agent.call("learn", "ann", app.address).text == f"{app.address}\n"
     assert [agent.call("move", "ann", apps[1].address).text for _ in range(2)] == [f"{apps[0].address}\n"] * 2
