@@ -1,14 +1,16 @@
-"""Compares the CPU time per request of a proxy and the affinity agent with that of the proxy's own stickiness.
+"""Compares the CPU time per request of a proxy and its agent with that of the proxy's own stickiness.
 
     nginx     an issued cookie: with and without leases
     learned   stored sessions whose ID nginx has learned
     envoy     an issued cookie
     caddy     an issued cookie, with and without the reuse of connections
+    haproxy   the generated backend, whose stick table the HAProxy agent replicates
     new       the agent's CPU time per new session, with 100 backends
 
 Each setup has its own proxy process, and they receive the load in turn. docs/internals/benchmarks.md has the method."""
 
 import argparse
+import json
 import os
 import secrets
 import statistics
@@ -27,11 +29,12 @@ from tests.benchmarks.browsers import CHROMIUM, FIREFOX, Browser, load_pages
 from tests.compatibility.released import PREVIOUS_RELEASE, extract_release
 from tests.integration.agents.affinity import generated
 from tests.integration.agents.affinity.generated import find_current, start_generated
-from tests.integration.agents.affinity.harness import Agent, Proxy, Site
+from tests.integration.agents.affinity.harness import Agent, Proxy, Server, Site
+from tests.integration.agents.haproxy.processes import GeneratedBalancer
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 
-BROWSERS: Final = {"nginx": 400, "learned": 250, "envoy": 200, "caddy": 120, "new": 800}
+BROWSERS: Final = {"nginx": 400, "learned": 250, "envoy": 200, "caddy": 120, "haproxy": 400, "new": 800}
 """The browsers of one round in each row, which keep a proxy busy for up to about two seconds."""
 WARM_UP_BROWSERS: Final = 100
 PAGE_BACKENDS: Final = 3
@@ -102,7 +105,7 @@ class Setup(NamedTuple):
     row: str
     name: str
     proxy: Proxy
-    agent: Agent | None = None
+    agent: Server | None = None
     """None for the proxy's own stickiness, with which the other setups of the row are compared."""
     user_agent: bytes = FIREFOX
 
@@ -162,6 +165,28 @@ def start_page_row(site: Site, row: str, agent: Agent, previous: Agent, backends
     yield Setup(row, f"release {PREVIOUS_RELEASE}", start_previous_proxy(site, row, previous), previous)
 
 
+def start_haproxy_row(site: Site, endpoints: Sequence[str], backends: Sequence[str]) -> Iterator[Setup]:
+    def start(name: str, text: str, agent: Server | None = None, peer_port: int = 0) -> Setup:
+        directory, _ = site.allocate()
+        files = GeneratedBalancer(directory, directory, text, peer_port, agent.port if agent else 0)
+        site.run(proxy := Proxy(directory, files.port, "haproxy", ["-db", "-f", files.files[0], *files.options]))
+        return Setup("haproxy", name, proxy, agent)
+
+    servers = "".join(f"server s{number} {item} cookie s{number} check\n" for number, item in enumerate(backends))
+    yield start("cookie insert", f"backend rocinante_web\nbalance roundrobin\ncookie route insert indirect\n{servers}")
+    agent, peer_port = site.start_haproxy_agent(endpoints)
+    services = agent.directory / "services.yaml"
+    services.write_text(json.dumps({"services": {"web": SERVICES["issued"] | {"backends": list(backends)}}}))
+    yield start("issued cookie", generated.generate(services, "haproxy", "--no-remote"), agent, peer_port)
+    # A cluster of its own keeps each agent from receiving the other's entries.
+    cluster = site.enter_context(Cluster(site.allocate()[0], len(endpoints)))
+    cluster.start()
+    with chdir(extract_release(PREVIOUS_RELEASE)):
+        agent, peer_port = site.start_haproxy_agent(cluster.endpoints(), has_services=False)
+    text = generated.generate_with_release(PREVIOUS_RELEASE, services, "haproxy").replace(":35012", ":25012")
+    yield start(f"release {PREVIOUS_RELEASE}", text, agent, peer_port)
+
+
 def start_previous_proxy(site: Site, row: str, agent: Agent) -> Proxy:
     generate = partial(generated.generate_with_release, PREVIOUS_RELEASE)
     with mock.patch.object(generated, "generate", generate):
@@ -177,12 +202,14 @@ def start_setups(site: Site, endpoints: Sequence[str], rows: Sequence[str]) -> I
         return agent
 
     backends = start_backends(site)
-    if page_rows := [row for row in rows if row != "new"]:
+    if page_rows := [row for row in rows if row not in ("haproxy", "new")]:
         agent = start_agent(["issued", "learned"], backends=backends[:PAGE_BACKENDS])
         with chdir(extract_release(PREVIOUS_RELEASE)):
             previous = start_agent(["issued", "learned"], backends=backends[:PAGE_BACKENDS])
         for row in page_rows:
             yield from start_page_row(site, row, agent, previous, backends[:PAGE_BACKENDS])
+    if "haproxy" in rows:
+        yield from start_haproxy_row(site, endpoints, backends[:PAGE_BACKENDS])
     if "new" in rows:
         # Health checks cost the same per second at any rate of sessions, so they are no part of a session's cost.
         agent = start_agent(list(SERVICES), backends=backends, check=False)
@@ -212,7 +239,7 @@ def measure(setup: Setup, browsers: Sequence[Browser], resources: Sequence[bytes
         return setup.proxy.process.cpu_s, agent_s, time.process_time(), time.monotonic()
 
     def read_status() -> tuple[int, int]:
-        status = setup.agent.status() if setup.agent else defaultdict(int)
+        status = setup.agent.status() if isinstance(setup.agent, Agent) else defaultdict(int)
         return status["requests"], status["claims"]
 
     requests_before, claims_before = read_status()
