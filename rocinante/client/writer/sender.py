@@ -23,7 +23,7 @@ from rocinante.client.retry import (
 )
 from rocinante.client.session import SessionTracker
 from rocinante.client.writer.pending import CommitWaiter, OutgoingBatch
-from rocinante.errors import OutcomeUnknown, ResourceExhausted, RocinanteError, Unavailable
+from rocinante.errors import OutcomeUnknown, Reason, ResourceExhausted, RocinanteError, Unavailable
 from rocinante.flows import packed
 from rocinante.limits import WRITER_PACK_RECORDS_MIN
 from rocinante.pb.v1 import flow_pb2
@@ -171,7 +171,10 @@ class BatchSender:
 
 
 def _is_outage(call: RetryingCall, error: RocinanteError) -> bool:
-    """Returns whether a call failed because the cluster is unavailable, rather than because it rejected the call."""
+    """Returns whether a call failed because the cluster cannot write now, rather than because it rejected the call."""
+    cause = call.last_error
+    if cause is not None and cause.reason == Reason.DISK_FULL:  # it ends without a change to the batch
+        return error is cause or isinstance(error, OutcomeUnknown)
     if isinstance(error, OutcomeUnknown):  # also raised if the session has expired: a retry could then apply twice
         return isinstance(call.last_error, Unavailable | OutcomeUnknown)
     if isinstance(error, ResourceExhausted):  # also raised while another batch is still opening the session

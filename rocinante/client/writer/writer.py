@@ -120,9 +120,9 @@ class FlowWriter(ClosingContext):
 
     - Updates of one flow stay in order. Pending records of the same flow are coalesced, and the last one wins.
     - When the buffer is full, `put` blocks, or raises ResourceExhausted with `when_full="raise"`.
-    - While the cluster is unavailable, the writer buffers records and logs one warning. `flush`, `until` and the future
-      of `submit` report OutcomeUnknown after `timeout_s`, and the writer keeps retrying, unless `when_unavailable` is
-      "fail".
+    - While the cluster is unavailable or low on disk space, the writer buffers records and logs one warning. `flush`,
+      `until` and the future of `submit` report OutcomeUnknown after `timeout_s`, and the writer keeps retrying, unless
+      `when_unavailable` is "fail".
     - A batch fails if the cluster rejects it, or if the writer is closed first. It also fails if its response was lost
       and the cluster has since dropped the session (after an hour), because a retry could apply it twice. The next
       `flush`, `barrier` or `close` raises the error; with `on_batch`, that callback gets the error and the records.
@@ -572,7 +572,8 @@ class FlowWriter(ClosingContext):
             return True
 
     def _record_loss(self, record_count: int, error: RocinanteError) -> None:
-        """Keeps a failure for the next `barrier` or `close`. The caller holds the lock."""
+        """Logs a failure, and keeps it for the next `barrier` or `close`. The caller holds the lock."""
+        logger.warning("flow writer dropped %d records: %s", record_count, error.message)
         self._dropped_records += record_count
         self._unreported_error = self._unreported_error or error
 

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from rocinante.client import BatchReport, Client
+from rocinante.error_fragments import Alarm
 from rocinante.errors import FailedPrecondition, OutcomeUnknown, ResourceExhausted, RocinanteError
 from rocinante.flows import decode_batch
 from rocinante.server.interfaces import ProposalOutcome
@@ -60,6 +61,40 @@ def test_writer_applies_batch_once_despite_lost_responses(
     monkeypatch.undo()
     writer.close(timeout_s=WAIT_TIMEOUT_S)
     assert [flow.packets_original for batch in written_batches(single_node) for flow in batch] == [1, 2]
+
+
+def reject_writes(node: Any, monkeypatch: pytest.MonkeyPatch, error: RocinanteError) -> None:
+    def reject(kind: CommandKind, body: bytes, **options: Any) -> Future[ProposalOutcome]:
+        if make_record(1).key in body:
+            raise error
+        return propose(kind, body, **options)
+
+    propose = node.propose
+    monkeypatch.setattr(node, "propose", reject)
+
+
+def test_writer_keeps_records_while_a_disk_is_low(
+    client: Client, single_node: InProcessCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    writer = client.flows.writer(timeout_s=SHORT_S)
+    writer.put(make_record(0), until="committed", timeout_s=WAIT_TIMEOUT_S)
+    reject_writes(single_node.node, monkeypatch, ResourceExhausted(f"{Alarm.DISK_FULL} on node1"))
+    writer.put(make_record(1))
+    wait_until(lambda: f"flow writer is buffering records ({Alarm.DISK_FULL}" in caplog.text)
+    monkeypatch.undo()
+    writer.close(timeout_s=WAIT_TIMEOUT_S)
+    assert stored_counts(client) == {0: 1, 1: 1}
+
+
+def test_writer_logs_a_drop_when_it_happens(
+    client: Client, single_node: InProcessCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    writer = client.flows.writer()
+    reject_writes(single_node.node, monkeypatch, FailedPrecondition("refused"))
+    writer.put(make_record(1))
+    wait_until(lambda: "flow writer dropped 1 records: refused" in caplog.text)
+    with pytest.raises(FailedPrecondition):
+        writer.close(timeout_s=WAIT_TIMEOUT_S)
 
 
 def test_writer_stays_within_bounds_during_outage(client: Client, single_node: InProcessCluster) -> None:
