@@ -62,6 +62,8 @@ class _LockLease:
         response = connection.read(KV_GRANT_LEASE, rpc_pb2.LeaseGrantRequest(TTL=ttl_s))
         self.id, self._ttl_s = response.ID, response.TTL
         self._valid_until_s = started_s + response.TTL
+        self.key = b""
+        """The lease's key, once it is written. Its deletion counts as a loss of the lease."""
         self._connection = connection
         self._alarm_s = deadline_s
         self._on_event = on_event
@@ -105,6 +107,8 @@ class _LockLease:
                 response = self._connection.read(
                     KV_LEASE_KEEPALIVE, rpc_pb2.LeaseKeepAliveRequest(ID=self.id), remaining_s
                 )
+                if self.key and not self._has_key():
+                    return False
             except RocinanteError as error:
                 logger.info("failed to renew the lease of a lock: %s", error.message)
                 self._stop.wait(min(1.0, max(0.0, self._valid_until_s - _now_s())))
@@ -112,6 +116,10 @@ class _LockLease:
                 self._valid_until_s = started_s + response.TTL
                 return response.TTL > 0
         return self._stop.is_set()
+
+    def _has_key(self) -> bool:
+        request = rpc_pb2.RangeRequest(key=self.key, count_only=True)
+        return self._connection.read(KV_RANGE, request, max(0.001, self._valid_until_s - _now_s())).count > 0
 
     def _revoke_lease(self) -> None:
         try:
@@ -158,7 +166,8 @@ class DistributedLock(ClosingContext):
 
     @property
     def is_held(self) -> bool:
-        """Whether this client holds the lock and no other client can have acquired it."""
+        """Whether this client holds the lock and no other client can have acquired it. If someone deletes the lock's
+        key, this becomes false with the next renewal."""
         lease = self._lease
         return lease is not None and lease.is_alive
 
@@ -194,6 +203,7 @@ class DistributedLock(ClosingContext):
         key, holder = b"%s%x" % (start, lease.id), f"{socket.gethostname()}, process {os.getpid()}".encode()
         put_request = rpc_pb2.PutRequest(key=key, value=holder, lease=lease.id)
         fence = self._connection.write(KV_PUT, put_request).header.revision
+        lease.key = key
         last_two_request = rpc_pb2.RangeRequest(
             key=start,
             range_end=end,
@@ -228,7 +238,7 @@ class DistributedLock(ClosingContext):
         if (interrupt := self._interrupt) is not None:
             interrupt()
         elif self._lease is not None and not self._lease.is_alive:
-            logger.warning("lost %s: its lease was not renewed in time", self._display_name)
+            logger.warning("lost %s: its key was deleted, or its lease was not renewed in time", self._display_name)
             try:
                 if self._on_lost is not None:
                     self._on_lost()

@@ -214,12 +214,16 @@ def test_lock_is_mutually_exclusive(client: Client, single_node: InProcessCluste
 
 
 @pytest.mark.slow
-def test_lock_holder_is_notified_of_loss(client: Client) -> None:
+@pytest.mark.parametrize("cause", ["revoked lease", "deleted key"])
+def test_lock_holder_is_notified_of_loss(client: Client, cause: str) -> None:
     lock_lost = threading.Event()
     lock = client.kv.lock("import", ttl=2, on_lost=lock_lost.set)
     assert lock.acquire()
     with Client(list(client.endpoints)) as operator:
-        operator._connection.read(KV_END_LEASE, LeaseRevokeRequest(ID=client.kv.get(lock.key).lease))
+        if cause == "deleted key":
+            operator.kv.delete(lock.key)
+        else:
+            operator._connection.read(KV_END_LEASE, LeaseRevokeRequest(ID=client.kv.get(lock.key).lease))
     assert lock_lost.wait(WAIT_TIMEOUT_S)
     assert not lock.is_held
     with client.kv.lock("import") as next_lock:
