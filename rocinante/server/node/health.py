@@ -236,7 +236,7 @@ class HealthMonitor:
             MonitoredActivity(
                 format_stall_alarm("the apply thread"),
                 ProgressPrerequisite.PROCESS,
-                lambda: apply_worker.applied,
+                lambda: apply_worker.state.position.index,  # `applied` advances only once per batch
                 lambda: apply_worker.queue_length > 0 and not apply_worker.is_restoring,
             ),
             MonitoredActivity(

@@ -211,6 +211,17 @@ def test_local_stall_is_reported_and_fails_liveness(leader: ManualLeader, part: 
     assert (status.stall, status.local_stall) == ("", "")
 
 
+def test_long_batch_of_entries_does_not_fail_liveness(leader: ManualLeader) -> None:
+    def apply_one_entry_of_the_batch() -> None:
+        leader.step_without_apply()
+        state.apply(state.position.index + 1, state.position.term, b"")
+
+    state = leader.node.replica.apply_worker.state
+    leader.node.replica.apply_worker.enqueue(ApplyCallback(lambda: None))
+    status = leader.run(15, apply_one_entry_of_the_batch)
+    assert "the apply thread" not in status.stall + status.local_stall
+
+
 def test_snapshot_restore_does_not_fail_liveness(leader: ManualLeader) -> None:
     replica = leader.node.replica
     replica.apply_worker.enqueue(ApplyCallback(lambda: None))
