@@ -72,18 +72,18 @@ def read_caller_entries(path: Path) -> tuple[AccessFileEntry, ...]:
     problems.raise_if_errors()
     root = compose_yaml_file(path, problems)
     problems.raise_if_errors()
+    if root is None:  # the last caller was deleted or commented out
+        return ()
     if isinstance(root, yaml.SequenceNode):  # what `rocinante access token` appends to a new file
         key = yaml.ScalarNode("tag:yaml.org,2002:str", "callers", root.start_mark)
         root = yaml.MappingNode("tag:yaml.org,2002:map", [(key, root)], root.start_mark)
     if not isinstance(root, yaml.MappingNode):
         problems.add_error(1, "callers", "expected a list of callers, as `rocinante access token` prints them")
         problems.raise_if_errors()
-    assert root is not None
     top = ConfigSection(root, "", problems)
     top.reject_unknown_keys(("callers",))
-    items = top.get_items("callers", minimum=0, maximum=constants.CALLERS_MAX)
-    if top.get_node("callers") is None:
-        top.report_error("callers", "missing, expected a list")
+    is_empty = getattr(top.get_node("callers"), "tag", "") == "tag:yaml.org,2002:null"
+    items = [] if is_empty else top.get_items("callers", minimum=0, maximum=constants.CALLERS_MAX)
     owners: _Owners = {}
     callers = [_parse_caller_entry(item, owners) for item in items if item.expect_mapping(", ".join(_KEYS))]
     problems.raise_if_errors()

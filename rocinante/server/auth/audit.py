@@ -15,7 +15,7 @@ from asyncio import CancelledError
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from json.encoder import encode_basestring
+from json.encoder import encode_basestring_ascii
 from logging.handlers import WatchedFileHandler
 from pathlib import Path
 from queue import SimpleQueue
@@ -186,11 +186,10 @@ def _make_log_record(lines: Sequence[str]) -> logging.LogRecord:
 def _format_records(time_s: float, records: Sequence[AuditRecord]) -> list[str]:
     """Formats each record as a JSON object, at a fraction of the cost of `json.dumps`."""
     timestamp = datetime.fromtimestamp(time_s, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    quote = encode_basestring
-    lines = [
+    quote = encode_basestring_ascii  # a character such as U+202E would change how the rest of the line is displayed
+    return [
         f'{{"time": "{timestamp}", "by": {quote(principal.name)}, "shown_by": {quote(principal.auth_method)}, '
         f'"from": {quote(address)}, "right": {quote(permission)}, "did": {quote(operation)}, '
         f'"what": {quote(subject[: constants.AUDIT_CHARACTERS_MAX])}, "count": {count:d}, "outcome": {quote(outcome)}}}'
         for principal, address, permission, operation, subject, count, outcome in records
     ]
-    return [line if line.isascii() else line.encode(errors="backslashreplace").decode() for line in lines]

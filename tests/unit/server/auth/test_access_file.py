@@ -64,9 +64,15 @@ def test_permission_parser_accepts_loose_syntax() -> None:
         assert str(parse_permission(text)) == "keys: write /a:b"
 
 
+@pytest.mark.parametrize("text", ["", "# - name: app\n", "callers:\n", "callers: []\n"])
+def test_empty_file_has_no_callers(tmp_path, text: str) -> None:
+    (path := tmp_path / "access.yaml").write_text(text)
+    assert read_caller_entries(path) == ()
+
+
 INVALID_FILES = [
     # file content, expected error
-    ("", "1: callers: expected a list of callers"),
+    ("text", "1: callers: expected a list of callers"),
     ("callers: 1", "1: callers: expected a list of 0 to"),
     ("others: []", "1: others: unknown key"),
     (f"callers: [{{name: a, token: {TOKEN_HASH}}}]", "1: callers[0].may: missing, expected a list of permissions"),

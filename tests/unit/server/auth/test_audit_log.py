@@ -9,7 +9,7 @@ from rocinante.server.auth.audit import AuditLog, AuditRecord
 from rocinante.server.auth.principal import Principal
 
 
-@pytest.mark.parametrize("text", ["plain", 'a"b\\c\n\x00\x7f', "é\u2028", "%s {0}", "\udcff"])
+@pytest.mark.parametrize("text", ["plain", 'a"b\\c\n\x00\x7f', "é\u2028\u202e", "%s {0}", "\udcff"])
 def test_each_record_is_one_line_in_the_format_of_json_dumps(tmp_path, text):
     log = AuditLog()
     log.configure(to_log=False, file=tmp_path / "audit")
@@ -18,7 +18,7 @@ def test_each_record_is_one_line_in_the_format_of_json_dumps(tmp_path, text):
     first, second, rest = (tmp_path / "audit").read_text().split("\n")
     content = {"time": json.loads(first)["time"], **dict.fromkeys(("by", "shown_by", "from", "right", "did"), text)}
     content |= {"what": text, "count": 3, "outcome": text}
-    assert first == second == json.dumps(content, ensure_ascii=False).encode(errors="backslashreplace").decode()
+    assert first == second == json.dumps(content)
     assert not rest
 
 
