@@ -13,7 +13,7 @@ _AFFINITY_USER: Final = "rocinante-sessions"
 _HAPROXY_USER: Final = "nobody"
 """It has the same access as the dynamic user of the HAProxy agent's unit."""
 _HIDDEN_DIRECTORIES: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
-"""The directories that the units hide with `ProtectHome` and `PrivateTmp`."""
+"""The directories that the units hide with systemd's ProtectHome and PrivateTmp."""
 
 
 def check_ca_files(services: Iterable[ServiceConfig], *, is_haproxy: bool) -> list[str]:

@@ -134,9 +134,7 @@ def test_drain_and_failover_status_vouch_for_no_silent_balancer(fleet):
     drained, _ = fleet.apps["dc1"]
     balancer = fleet.balancers["dc1"]
     users = log_in(fleet)
-    # The TCP proxies of one host cannot have the same address.
-    healthy = "unprotected" if fleet.kind.endswith("-tcp") else "safe"
-    wait_until(lambda: get_outcome() == healthy, lambda: str(fleet.pipelines["dc2"].backends.check_failover()))
+    wait_until(lambda: get_outcome() == "safe", lambda: str(fleet.pipelines["dc2"].backends.check_failover()))
     balancer.agent.kill()
     if fleet.kind != "python":
         assert [user.visit(balancer) for user in users] == [app.address for app in fleet.apps["dc1"]]

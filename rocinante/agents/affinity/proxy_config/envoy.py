@@ -27,7 +27,7 @@ from rocinante.limits import MIB
 _LEASED_BYTES_MAX: Final = 8 * MIB
 """Size of a worker's table of leases, at which it starts a new one."""
 _RETRIES_MAX: Final = 16
-"""Number of retries that the `retry_policy` of a site's route can make."""
+"""Number of retries that the retry policy of a site's route can make."""
 _BROWSER_HEADERS: Final = ("x-forwarded-for", "user-agent", "origin", "sec-fetch-site", "sec-fetch-dest")
 """What the agent needs to decide on a cookie."""
 
