@@ -99,6 +99,11 @@ def latest_agent_reports(views: Iterable[AgentView]) -> tuple[AgentView, ...]:
     return tuple(sorted(current, key=lambda view: (_agent_identity(view), view.instance)))
 
 
+def is_same_agent(one: AgentView, other: AgentView) -> bool:
+    """Returns whether either process could be a restart of the other."""
+    return one.kind != BALANCER_KIND and _agent_identity(one) == _agent_identity(other)
+
+
 def count_connected_gateways(views: Iterable[AgentView]) -> int:
     """Returns the number of conntrack and IPVS agents that are still reporting. Only these agents can close
     connections that have been cut."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from rocinante.config import ClusterConfig
-from rocinante.formats.agents import AgentView, latest_agent_reports
+from rocinante.formats.agents import AgentView, is_same_agent, latest_agent_reports
 from rocinante.net.listen import DESCRIPTOR_BUDGET
 from rocinante.net.tls_manager import TlsManager
 from rocinante.pb.v1.cluster_pb2 import HeldAddresses
@@ -235,8 +235,15 @@ class AgentRegistry:
         return next(iter(self._reports.values()))[1]
 
     def record_exit(self, instance: int) -> None:
-        """Removes an agent that was instructed to stop, so that it is not reported as missing."""
+        """Removes an agent that was instructed to stop, so that it is not reported as missing. So that a killed
+        process that it had replaced does not reappear, it also removes those."""
         with self._lock:
+            if instance in self._reports:
+                view, received_at_s = self._reports[instance]
+                started_s = received_at_s - view.up_ms / 1000
+                for other, (earlier, reported_s) in list(self._reports.items()):
+                    if reported_s <= started_s and is_same_agent(earlier, view):
+                        del self._reports[other]
             self._reports.pop(instance, None)
             self._conflicts.remove(instance)
 

@@ -125,3 +125,18 @@ def test_full_registry_evicts_oldest_agent(agents: AgentRegistry, monkeypatch: p
     assert [view.instance for view in agents.list_reports()] == [1, 3], (
         "the agent with the oldest report must be evicted"
     )
+
+
+def test_exit_of_an_agent_also_removes_the_killed_process_that_it_has_replaced(agents: AgentRegistry) -> None:
+    agents.record_report(make_agent(1))
+    agents.record_report(make_agent(2, "b"))
+    set_time(40)
+    agents.record_report(make_agent(3))  # on another host with the same name
+    agents.record_report(make_agent(4, up_ms=30_000))
+    agents.record_exit(4)
+    agents.record_exit(5)
+    assert [view.instance for view in agents.list_reports()] == [3, 2]
+    set_time(50)
+    agents.record_report(make_agent(3, up_ms=99_000))
+    agents.record_exit(3)
+    assert [view.instance for view in agents.list_reports()] == [2]
