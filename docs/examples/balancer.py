@@ -3,10 +3,11 @@
 Example: python balancer.py 8080 10.0.0.5:80 10.0.0.6:80. Set ROCINANTE_CLUSTER to select the cluster, and
 ROCINANTE_TOKEN to a token with `flows: write` if it has a secret.
 
-A client moves only after another backend has accepted its connection or, over UDP, has replied. The list of backends
-applies to new clients, so instances can have different lists during a rollout. A dead UDP backend is detected only
-through ICMP. For UDP on a multihomed host, listen on the address that clients use. A client that has had no connection
-for --ttl can get another backend.
+A client moves if most balancers agree that its backend is down. It also moves if that refuses it, but only after
+another backend has accepted its connection or, over UDP, has replied. The list of backends applies to new clients, so
+instances can have different lists during a rollout. A dead UDP backend is detected only through ICMP. For UDP on a
+multihomed host, listen on the address that clients use. A client that has had no connection for --ttl can get another
+backend.
 
 The balancer follows `rocinante backend drain`, `disable` and `enable`, as the service that --name gives. A drain
 waits for its TCP connections and UDP sessions. It checks each backend with a TCP connection, and shares the results
@@ -16,6 +17,7 @@ import argparse
 import asyncio
 import errno
 import itertools
+import signal
 import socket
 import sys
 from collections import Counter
@@ -25,12 +27,13 @@ from rocinante.client import aio
 from rocinante.errors import InvalidArgument, PermissionDenied, Unauthenticated
 from rocinante.flows import Backend, FlowTuple, parse_endpoint
 
+CHECK_TIMEOUT_S = 0.9
 CONNECT_TIMEOUT_S = 2
 READY_TIMEOUT_S = 5
 UDP_IDLE_S = 30
 UDP_QUEUE_MAX = 64
 UDP_SESSIONS_MAX = 500
-LOCAL_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL)  # not the backend's fault
+VERDICT_TIMEOUT_S = 5
 
 
 class Balancer:
@@ -84,6 +87,14 @@ class Balancer:
             return backend
         return await self.affinity.reassign(flow, failed=backend, choose=self.choose)
 
+    async def is_agreed_down(self, backend):
+        """Waits for the checks of all balancers."""
+        for _ in range(10 * VERDICT_TIMEOUT_S):
+            if str(backend) in self.status.get_plan().ending:
+                return True
+            await asyncio.sleep(0.1)
+        return False
+
     async def connect(self, flow, held):
         """Connects to the flow's backend. Moves the flow only after a replacement has accepted the connection, so that
         an instance that reaches no backend moves no client. The ExitStack `held` ends with the connection."""
@@ -96,7 +107,8 @@ class Balancer:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
                     reader, writer = await asyncio.open_connection(backend.host, backend.port)
             except OSError as error:
-                if error.errno in LOCAL_ERRORS:
+                # Any other error may be that of this host's network, so the balancers must agree on it.
+                if not isinstance(error, ConnectionRefusedError) and not await self.is_agreed_down(backend):
                     raise
                 failed.add(backend)
                 backend = self.replacement(failed)
@@ -178,7 +190,10 @@ class Balancer:
 
 async def accepts_connections(backend):
     """The health check. An exception is a failure."""
-    _, writer = await asyncio.open_connection(backend.host, backend.port)
+    try:
+        _, writer = await asyncio.wait_for(asyncio.open_connection(backend.host, backend.port), CHECK_TIMEOUT_S)
+    except TimeoutError:  # a plain timeout would mean that the backend is busy
+        raise OSError(errno.EHOSTUNREACH, "no response") from None
     writer.close()
 
 
@@ -193,6 +208,7 @@ def endpoint(text):
 
 
 async def main(listen, backends, drain, service, name, timeout, ttl, no_check):
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
     service = service or listen
     name = name or f"port{service.port}"
     check = None if no_check else accepts_connections
@@ -236,5 +252,5 @@ if __name__ == "__main__":
         sys.exit(f"the cluster rejects the token in ROCINANTE_TOKEN: {error}")
     except InvalidArgument as error:
         parser.error(str(error))
-    except KeyboardInterrupt:
+    except KeyboardInterrupt, asyncio.CancelledError:
         pass

@@ -1,6 +1,7 @@
 """Calls the application's health check for each backend, and interprets its result."""
 
 import asyncio
+import errno
 import inspect
 import threading
 import time
@@ -73,8 +74,8 @@ class CheckRounds:
 
 
 def judge_result(result: object) -> CheckResult:
-    """Interprets what a check has returned or raised. Only a refused connection proves that the process has ended. A
-    timeout does not say whether the backend had accepted the connection, so it may only be busy."""
+    """Interprets what a check has returned or raised. Only a refused connection or a missing route proves that the
+    backend cannot be reached. A timeout does not say whether it had accepted the connection, so it may only be busy."""
     if not isinstance(result, BaseException):
         return PASSED if result is None or result else CheckResult(CheckOutcome.UNHEALTHY, "the check failed")
     error: BaseException | None = result
@@ -83,6 +84,8 @@ def judge_result(result: object) -> CheckResult:
             break
         if isinstance(error, ConnectionRefusedError):
             return CheckResult(CheckOutcome.REFUSED, "connection refused")
+        if isinstance(error, OSError) and error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH):
+            return CheckResult(CheckOutcome.UNREACHABLE, "unreachable")
         if isinstance(error, CancelledError) or (isinstance(error, OSError) and error.errno in LOCAL_ERRNOS):
             return CheckResult(CheckOutcome.UNKNOWN)
         error = error.__cause__ or error.__context__

@@ -156,6 +156,7 @@ def wrap(error):
         (False, CheckOutcome.UNHEALTHY),
         (TimeoutError(), CheckOutcome.UNHEALTHY),
         (wrap(ConnectionRefusedError()), CheckOutcome.REFUSED),
+        (wrap(OSError(errno.EHOSTUNREACH, "")), CheckOutcome.UNREACHABLE),
         (wrap(OSError(errno.EMFILE, "")), CheckOutcome.UNKNOWN),
     ],
 )
