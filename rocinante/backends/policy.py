@@ -164,6 +164,13 @@ def plan_from_view(
     pool = BackendPool.from_view(view, backends, checked)
     targets = tuple(record.address for record in _list_targets(pool))
     ending = frozenset(map(str, find_ending(pool, now_s).all))
+    if checked is not None and has_replacement(checked, ()):
+        # A plan has no substitutes. Without the cluster, it moves the sessions for which a proxy would use one.
+        ending |= {
+            record.address
+            for backend, record in checked.records.items()
+            if checked.decide(backend, now_s, reaches_observers=checked.is_connected) is Decision.SUBSTITUTE
+        }
     in_file = {record.address for record in pool.list_own() if record.config and record.config.is_draining}
     drained = dict.fromkeys(sorted((view.verdict.self_drained | in_file).difference(targets)), BackendState.DRAINING)
     return BackendPlan(targets, ending, drained | dict(view.states))

@@ -503,6 +503,8 @@ class BackendPool:
         record.has_responded = False
         if record.membership is not Membership.LISTED and result.outcome is not CheckOutcome.UNHEALTHY:
             record.may_be_replaced = True
+        if result.outcome is not failure.outcome:  # as when a backend has restarted with a broken release
+            failure.cause = result.cause
         failure.outcome = result.outcome
         failure.has_accepted |= result.outcome is CheckOutcome.UNHEALTHY
         is_silent = result.outcome is CheckOutcome.UNREACHABLE

@@ -76,8 +76,8 @@ class HaproxyAgent(Agent[StickTableCluster]):
 
     def collect_metrics(self) -> HaproxyMetrics:
         metrics = self._replicator.collect_metrics()
-        denial = self._replicator.writers.denial or (self._agent_check.denial if self._agent_check else "")
-        return replace(metrics, ready=False, why=denial) if denial and metrics.ready else metrics
+        problem = self._replicator.writers.denial or (self._agent_check.problem if self._agent_check else "")
+        return replace(metrics, ready=False, why=problem) if problem and metrics.ready else metrics
 
     async def start(self) -> None:
         """Starts listening for HAProxy connections. Raises AgentError if the address is invalid or unavailable."""

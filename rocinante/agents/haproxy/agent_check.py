@@ -150,7 +150,7 @@ class AgentCheckServer:
             return b""
         service.checks.is_generated = True
         if service.checks.lacks_service:
-            self._log.warn(f"cannot check the backends of {name}, because the services file does not have it")
+            self._log.warn(_describe_missing(name))
         is_checking = service.checks.replaces_own_checks and service.follower.view.is_loaded
         return f"{constants.CHECKING_RESPONSE}\n".encode() if is_checking else b""
 
@@ -160,10 +160,12 @@ class AgentCheckServer:
             self._state_store.write(state)
 
     @property
-    def denial(self) -> str:
-        """The permission for which a service's states cannot be read or confirmed, or ""."""
-        denials = (item.follower.denial or item.publisher.denial for item in self._services.values())
-        return next(filter(None, denials), "")
+    def problem(self) -> str:
+        """The missing permission or the error in the services file for which the agent cannot do its work, or ""."""
+        problems = [item.follower.denial or item.publisher.denial for item in self._services.values()]
+        problems.append(self._file.problem if self._file else "")
+        problems += (_describe_missing(name) for name, item in self._services.items() if item.checks.lacks_service)
+        return next(filter(None, problems), "")
 
     def are_links_live(self) -> bool:
         """Returns whether each link delivers another message. Its state and its lag do not show that, because they stay
@@ -299,6 +301,10 @@ class AgentCheckServer:
                 return await self._has_connections(service)
             await asyncio.sleep(constants.TICK_S)
         return True
+
+
+def _describe_missing(service: str) -> str:
+    return f"cannot check the backends of {service}, because the services file does not have it"
 
 
 def _is_abandoned(service: ServiceResponder, now_s: float) -> bool:

@@ -45,6 +45,10 @@ class HaproxyServer(NamedTuple):
     def table(self) -> str:
         return self.stick_server.rpartition("/")[0]
 
+    @property
+    def is_generated(self) -> bool:
+        return self.table.startswith(constants.GENERATED_PREFIX)
+
 
 @dataclass(slots=True)
 class _Checks:
@@ -174,9 +178,18 @@ class CheckedServers:
     def forget_idle(self, now_s: float) -> None:
         """Forgets the servers that HAProxy no longer checks."""
         oldest_s = now_s - constants.AGENT_CHECK_IDLE_S
-        for server in [server for server, checks in self._checks.items() if checks.last_s <= oldest_s]:
-            del self._checks[server]
-            self.needs_saving = True
+        # The servers of a generated backend have one interval. After a stall of the agent, each is checked once before
+        # any is checked twice, so the last check but one shows that the others were due.
+        due_s: dict[tuple[str, str], float] = defaultdict(lambda: -math.inf)
+        for server, checks in self._checks.items():
+            if server.is_generated:
+                previous_s = checks.last_s - checks.last_interval_s - constants.GENERATED_SERVER_IDLE_S
+                due_s[server.peer, server.table] = max(due_s[server.peer, server.table], previous_s)
+        for server, checks in list(self._checks.items()):
+            if checks.last_s <= max(oldest_s, due_s[server.peer, server.table]):
+                del self._checks[server]
+                self.needs_saving = True
+                self._planned = None
 
     def list_stick_servers(self, empty_tables: Container[str] = ()) -> dict[str, tuple[str, ...]]:
         """Returns HAProxy's names for each backend, as in `BackendEntry`. Omits those in tables that are known to be

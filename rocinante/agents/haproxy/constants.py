@@ -8,6 +8,8 @@ DEFAULT_AGENT_CHECK_ADDRESS: Final = "127.0.0.1:35011"
 LOCAL_PEER_ADDRESS: Final = "127.0.0.1:25012"
 """Where a HAProxy with the generated configuration receives the tables of its old process in a reload. HAProxy does not
 start if the port is in use, so it is below the ephemeral ports."""
+GENERATED_PREFIX: Final = "rocinante_"
+"""The start of the name of a generated backend."""
 CHECKING_RESPONSE: Final = "checking"
 AGENT_ABSENT_AFTER_S: Final = 5
 """The response with which the agent says that it checks a service, and the time without it after which HAProxy's own
@@ -135,6 +137,8 @@ NAME_BYTES_MAX: Final = 200
 AGENT_CHECK_TIMEOUT_S: Final = 1.0
 AGENT_CHECK_IDLE_S: Final = 60.0
 """Time after which a server that HAProxy no longer checks is forgotten."""
+GENERATED_SERVER_IDLE_S: Final = 2.0
+"""The same for a server of a generated backend, if HAProxy has checked the others for that long."""
 AGENT_CHECK_STALE_S: Final = 10.0
 """Minimum time without a check after which HAProxy's state of a server is unknown."""
 AGENT_CHECK_REPEAT_S: Final = 30.0

@@ -6,14 +6,13 @@ check and settings. A service that the file lacks gets the default check, which 
 import asyncio
 import time
 from collections.abc import Callable, Collection
-from dataclasses import replace
 
 from rocinante.agents.haproxy.checked_servers import HaproxyServer
 from rocinante.agents.haproxy.constants import TICK_S
 from rocinante.agents.services.checker import BackendChecker
 from rocinante.agents.services.health_check import CheckPacer
-from rocinante.backends.policy import has_replacement, plan_from_view
-from rocinante.backends.pool import BackendPool, Decision, DiscoveredBackends
+from rocinante.backends.policy import plan_from_view
+from rocinante.backends.pool import BackendPool, DiscoveredBackends
 from rocinante.backends.records import parse_address_keys, parse_backend_address
 from rocinante.backends.report import compute_check_group
 from rocinante.backends.settings import TCP_CHECK, BackendConfig, ServiceConfig
@@ -52,14 +51,7 @@ class ServerChecks:
         self._follow(view)
         pool = self.pool
         pool.advance(now_s)
-        plan = plan_from_view(view, [server.address for server in servers if not server.is_guest], pool, now_s)
-        # HAProxy has no substitutes. Without the cluster, it moves the sessions for which another proxy would use one.
-        unreachable = {
-            record.address
-            for backend, record in pool.records.items()
-            if pool.decide(backend, now_s, reaches_observers=pool.is_connected) is Decision.SUBSTITUTE
-        }
-        return replace(plan, ending=plan.ending | unreachable) if unreachable and has_replacement(pool, ()) else plan
+        return plan_from_view(view, [server.address for server in servers if not server.is_guest], pool, now_s)
 
     def _update_members(self, servers: Collection[HaproxyServer], now_s: float) -> None:
         """Without the service, an agent in another network namespace may not be meant to reach the backends."""

@@ -9,6 +9,7 @@ named after their address therefore get one. So that a weight needs no line eith
 
 from pathlib import Path
 from typing import Final
+from zlib import crc32
 
 from rocinante.agents.haproxy.checked_servers import CheckedServers, HaproxyServer
 from rocinante.agents.haproxy.metrics import DeduplicatingLogger
@@ -17,15 +18,18 @@ from rocinante.files import write_file_atomically
 _STATES: Final = {b"drain": "2 8", b"maint": "0 1"}
 """The operational and the administrative state for the first word of a response."""
 _RUNNING: Final = "2 0"
-GENERATED_PREFIX: Final = "rocinante_"
-"""The start of the name of a generated backend."""
-_LINE: Final = "0 {table} 0 {name} - {state} 1 1 0 1 0 0 6 22 0 0 - {port} -\n"
+_LINE: Final = "{id} {table} 0 {name} - {state} 1 1 0 1 0 0 6 22 0 0 - {port} -\n"
 """In the format of `show servers state`. It changes no weight, and leaves the checks enabled."""
 
 
 def format_server_name(address: str) -> str:
     """Returns IP:PORT without the brackets, which HAProxy does not allow in a name."""
     return address.replace("[", "").replace("]", "")
+
+
+def compute_backend_id(name: str) -> int:
+    """Returns the ID of a generated backend. HAProxy warns of each line of the file that has another one."""
+    return 1 << 30 | crc32(name.encode()) >> 2
 
 
 def get_state_path(directory: Path, service: str) -> Path:
@@ -45,9 +49,10 @@ class ServerStateFiles:
         name = server.stick_server.rpartition("/")[2]
         if not server.is_local or name != format_server_name(server.address):
             return
-        state = _STATES.get(response.split()[0], _RUNNING if server.table.startswith(GENERATED_PREFIX) else "")
+        state = _STATES.get(response.split()[0], _RUNNING if server.is_generated else "")
         port = server.address.rpartition(":")[2]
-        line = _LINE.format(table=server.table, name=name, state=state, port=port) if state else ""
+        backend_id = compute_backend_id(server.table) if server.is_generated else 0
+        line = _LINE.format(id=backend_id, table=server.table, name=name, state=state, port=port) if state else ""
         lines = self._lines.get(service, {})
         if lines.get(server) != line:
             lines = {other: text for other, text in lines.items() if other in checked} | {server: line}

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from rocinante.agents.haproxy import constants
 from rocinante.agents.haproxy.checked_servers import CheckedServers, HaproxyServer
 from rocinante.agents.haproxy.server_checks import ServerChecks
+from rocinante.agents.haproxy.unseen_sessions import UnseenSessions
 from rocinante.agents.services.health_check import CheckPacer
 from rocinante.backends.readiness import describe_proxy
 from rocinante.backends.records import HAPROXY_AGENT, BalancerIdentity, encode_confirmation
@@ -48,6 +49,7 @@ class ServiceResponder:
         )
         self.servers = CheckedServers(saved, time.monotonic(), self.checks.make_plan)
         self.report = PlanReport()
+        self._unseen = UnseenSessions(is_new_host=not saved)
         self._connect(client)
 
     @property
@@ -99,13 +101,17 @@ class ServiceResponder:
         plan = servers.get_plan(view)
         names = servers.list_stick_servers(empty_tables)
         own = {server.address for server in servers if not server.is_guest}
+        config = self.checks.config
+        if is_replicating and view.is_loaded and config and any(server.is_generated for server in servers):
+            self._unseen.record_replication(now_s, config.ttl_s, view.states.keys())
         entries = {address: BackendEntry(is_guest=True) for address in names}
         entries |= self.report.build_entries(view, plan, own, servers.select_countable(view, now_s), now_s)
         if self.checks.pool.records:
             entries = add_votes(entries, self.checks.pool, now_s)
         return {
             address: entry._replace(
-                awaits_sessions=not is_replicating and address in plan.out_of_service,
+                awaits_sessions=address in plan.out_of_service
+                and (not is_replicating or self._unseen.may_exist(address, now_s)),
                 stick_servers=names.get(address, ()),
             )
             for address, entry in entries.items()

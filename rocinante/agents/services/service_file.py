@@ -17,7 +17,8 @@ log = logging.getLogger(__name__)
 
 class ServiceFile:
     """Loads the file with `load`, and again whenever it has changed. The constructor raises ConfigError,
-    unless `copy_directory` has an earlier version."""
+    unless `copy_directory` has an earlier version. A file that `is_optional` has no services instead, and so has one
+    that is missing."""
 
     def __init__(
         self,
@@ -25,22 +26,27 @@ class ServiceFile:
         load: Callable[[Path], dict[str, ServiceConfig]],
         watcher: ConfigWatcher | None = None,
         copy_directory: Path | None = None,
+        *,
+        is_optional: bool = False,
     ) -> None:
         self._path = path
-        self._load = load
+        self._load = lambda file: {} if is_optional and not file.exists() else load(file)
         self.watcher = watcher or ConfigWatcher(lambda: [path], WriteMonitor())
         self._copy = LastValidFiles(copy_directory, lambda: [path])
         try:
-            self.configs, self._error = self._copy.load_at_start(lambda paths: load(*paths), [path])
-        except ConfigError:
-            self.watcher.close()
-            raise
+            self.configs, self._error = self._copy.load_at_start(lambda paths: self._load(*paths), [path])
+        except ConfigError as error:
+            if not is_optional:
+                self.watcher.close()
+                raise
+            self.configs, self._error = {}, error.problems[0]
+            log.warning("%s", self.problem)
         self.reloads = 0
 
     @property
     def problem(self) -> str:
         cause = self.watcher.problem or self._error
-        return cause and f"still using the previous services: {cause}"
+        return cause and f"{'still using the previous' if self.configs else 'running without the'} services: {cause}"
 
     async def reload_if_due(self, apply: Callable[[], Awaitable[None]], report: Callable[[str], None]) -> None:
         """Awaits `apply` after `configs` has been replaced. Call it periodically."""

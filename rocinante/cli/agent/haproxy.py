@@ -29,8 +29,9 @@ from rocinante.limits import FORGET_AFTER_S_MAX
 lazy from rocinante.agents.haproxy.agent import HaproxyAgent, HaproxyAgentOptions
 lazy from rocinante.agents.haproxy.agent_check import AgentCheckServer
 lazy from rocinante.agents.haproxy.cluster import ClientStickTableCluster
-lazy from rocinante.agents.haproxy.optional_services import open_optional_services
 lazy from rocinante.agents.haproxy.service_responder import DrainOptions
+lazy from rocinante.agents.services.config import load_services
+lazy from rocinante.agents.services.service_file import ServiceFile
 lazy from rocinante.agents.state_file import JsonStateFile
 lazy from rocinante.backends.settings import RemoteProxy
 lazy from rocinante.cli.agent.run import AgentRunner
@@ -146,7 +147,7 @@ def haproxy(
         directory = options.control.parent if options.control else None
         responder = None
         if agent_check:
-            file = open_optional_services(services)
+            file = ServiceFile(services, load_services, copy_directory=directory, is_optional=True)
             responder = AgentCheckServer(cluster.client, agent_check, state_file, drain_options, directory, file)
         runner.run(
             HaproxyAgent(cluster, options, agent_check=responder), title, control=options.control, metrics=metrics

@@ -206,7 +206,10 @@ class FormLab:
         else:
             agent, peer_port = Server(*self.site.allocate(), "never started", []), free_port()
         services = _describe_service(self.backends) if form.mode is Mode.CONTROL else self._services
-        return self.site.start_haproxy(agent, peer_port, services, text.replace("<selection>", selection) + marking)
+        proxy = self.site.start_haproxy(agent, peer_port, services, text.replace("<selection>", selection) + marking)
+        if form.mode is Mode.AGENT:  # until then, HAProxy's own check decides
+            wait_until(lambda: re.search(r":agent,agent,.*,L7OK,", proxy.run_command("show stat")))
+        return proxy
 
     def _generate(self, form: Form, directory: Path) -> str:
         mode = form.mode

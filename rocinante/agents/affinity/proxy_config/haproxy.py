@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from rocinante.agents.affinity.proxy_config.rendering import render_template
 from rocinante.agents.control_client import default_socket_path
 from rocinante.agents.haproxy import constants
-from rocinante.agents.haproxy.server_states import GENERATED_PREFIX, format_server_name, get_state_path
+from rocinante.agents.haproxy.server_states import compute_backend_id, format_server_name, get_state_path
 from rocinante.backends.settings import BackendConfig, BackendName, HealthCheckConfig, ServiceConfig
 from rocinante.flows import Backend
 
@@ -67,6 +67,7 @@ def render_backends(services: Sequence[ServiceConfig], remote: Mapping[str, Iter
 
     functions = (
         *(format_backend_name, format_cookie_name, format_state_path, format_time, list_servers, count_retries),
+        compute_backend_id,
         *(format_check_connection, format_check_host, format_statuses, format_own_check, quote_word),
     )
     return render_template("haproxy/backends.cfg.j2", functions, services=services, constants=constants)
@@ -83,7 +84,7 @@ def render_handover(services: Sequence[ServiceConfig]) -> str:
 
 
 def format_backend_name(service: ServiceConfig) -> str:
-    return GENERATED_PREFIX + service.name
+    return constants.GENERATED_PREFIX + service.name
 
 
 def format_cookie_name(service: ServiceConfig) -> str:

@@ -5,11 +5,13 @@ import json
 import re
 import socket
 import subprocess
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from rocinante.agents.control_client import send_control_request
 from rocinante.cli.main import run
 from rocinante.errors import FailedPrecondition
 from tests.compatibility.released import PREVIOUS_RELEASE
@@ -19,7 +21,7 @@ from tests.integration.agents.affinity.generated import generate, generate_with_
 from tests.integration.agents.affinity.harness import Server, send, web_service
 from tests.support.ca import CertificateAuthority
 from tests.support.doc_examples import read_example
-from tests.support.polling import wait_until
+from tests.support.polling import TIMEOUT_S, wait_until
 from tests.support.ports import free_port
 from tests.support.tools import ROOT, requires
 
@@ -118,6 +120,42 @@ def test_drain_waits_for_a_first_visitor_without_a_cookie(site, client):
     wait_until(lambda: get_status(client, app).sessions == 1, lambda: str(client.backends.list()))
 
 
+def test_drain_waits_for_users_whose_entries_a_restart_has_erased(site, client):
+    (app,) = site.start_apps(1)
+    agent, haproxy = start_checked(site, client, web_service([app], ttl="8s", check=QUICK_CHECK, **ISSUED))
+    saved = agent.directory / "control.servers"
+    wait_until(lambda: saved.exists() and app.address in saved.read_text(), "the host is no longer new")
+    agent.kill()
+    log_in(haproxy)
+    logged_in_s = time.monotonic()
+    haproxy.stop()
+    agent.start()
+    haproxy.start()
+    client.backends.set_state(app.address, "draining", service="web", force=True)
+    wait_until(lambda: get_status(client, app).safe_to_stop, lambda: str(client.backends.list()))
+    assert time.monotonic() - logged_in_s >= 8
+
+
+def test_agent_with_an_invalid_services_file_keeps_its_checks_and_is_not_ready(site, client):
+    def get_problem():
+        return send_control_request(agent.directory / "control", "GET", "/status", TIMEOUT_S)[1]["why"]
+
+    (app,) = site.start_apps(1)
+    agent, haproxy = start_checked(site, client, web_service([app], check=QUICK_CHECK, **ISSUED))
+    (agent.directory / "services.yaml").write_text("services: {web: {tll: 1h}}")
+    wait_until(lambda: "still using the previous services" in get_problem())
+    agent.kill()
+    agent.start()
+    wait_until(lambda: (agent.directory / "control").exists() and "tll" in get_problem())
+    app.stop()
+    wait_until(lambda: "refused" in str(get_status(client, app).failures))
+    app.status = 500
+    app.start()
+    wait_until(lambda: "500" in "".join(item.cause for item in get_status(client, app).failures))
+    haproxy.reload()
+    assert "mismatch" not in haproxy._log.read_text()
+
+
 def test_states_survive_a_reload_without_the_agent(site, client):
     kept, drained, disabled = apps = site.start_apps(3)
     agent, peer_port = site.start_haproxy_agent(client.endpoints)
@@ -214,7 +252,7 @@ def test_own_check_decides_without_the_agent(site, client):
 def test_servers_stay_up_while_haproxy_is_at_its_connection_limit(site):
     (app,) = site.start_apps(1)
     haproxy = start_alone(site, web_service([app], check=QUICK_CHECK, **ISSUED))
-    wait_until(lambda: re.search(rf"(?m)^rocinante_web,{app.address},.*L7OK", haproxy.run_command("show stat")))
+    wait_until(lambda: re.search(rf"(?m)^rocinante_web,{app.address},.*L4OK", haproxy.run_command("show stat")))
     with socket.create_connection(("127.0.0.1", haproxy.port)):
         haproxy.run_command("set maxconn global 1")
         checks = len(app.paths)
@@ -306,9 +344,9 @@ def test_backend_is_reached_and_checked_with_its_protocol(site, tmp_path, protoc
         services = web_service([], backends=[address], protocol=protocol, check=QUICK_CHECK, **tls, **ISSUED)
         haproxy = start_alone(site, services, read_example("haproxy/haproxy.cfg") + text)
         wait_until(lambda haproxy=haproxy: re.search(":checks,.*(L7OK|L6RSP)", haproxy.run_command("show stat")))
-        wait_until(lambda haproxy=haproxy: re.search("(?m)^rocinante_web,.*L7", haproxy.run_command("show stat")))
+        wait_until(lambda haproxy=haproxy: re.search("(?m)^rocinante_web,.*L4", haproxy.run_command("show stat")))
+        wait_until(lambda haproxy=haproxy, status=status: send(haproxy.port).status == status)
         response = send(haproxy.port)
-        assert response.status == status
         assert status != 200 or response.headers["X-Version"] == ("1.1" if protocol == "https" else "2.0")
         haproxy.stop()
 

@@ -9,7 +9,8 @@ from unittest import mock
 
 from rocinante.agents.balancer.runner import BalancerOptions, BalancerRunner
 from rocinante.agents.haproxy.agent_check import AgentCheckServer
-from rocinante.agents.haproxy.optional_services import open_optional_services
+from rocinante.agents.services.config import load_services
+from rocinante.agents.services.service_file import ServiceFile
 from rocinante.agents.state_file import JsonStateFile
 from rocinante.backends.records import CONNTRACK_AGENT, parse_backend_address
 from rocinante.client.backends import tracker
@@ -78,7 +79,7 @@ class HaproxyHost(BalancerHost):
         self._saved = self._file.with_name("servers")
 
     async def _run_agent(self):
-        state, file = JsonStateFile(self._saved), open_optional_services(self._file)
+        state, file = JsonStateFile(self._saved), ServiceFile(self._file, load_services, is_optional=True)
         agent = AgentCheckServer(SimClient(self.network), "127.0.0.1:35011", state, services_file=file)
         with mock.patch("asyncio.start_server", return_value=mock.Mock()):
             await agent.start()

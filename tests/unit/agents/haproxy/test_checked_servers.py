@@ -126,6 +126,19 @@ def test_server_that_haproxy_has_stopped_checking_is_unknown(servers, interval_s
     assert list(servers) == [S2]
 
 
+def test_server_that_has_left_a_generated_backend_is_soon_forgotten_but_not_in_a_stall():
+    kept, removed = (server._replace(stick_server=f"rocinante_web/{server.address}") for server in (S1, S2))
+    servers = create_servers([], 0)
+    for server in kept, removed:
+        servers.respond(server, ENABLED, 0)
+    servers.respond(kept, ENABLED, 20)
+    servers.forget_idle(20)
+    assert list(servers) == [kept, removed]
+    servers.respond(kept, ENABLED, 20.5)
+    servers.forget_idle(20.5)
+    assert list(servers) == [kept]
+
+
 def test_only_names_in_an_empty_table_are_omitted(servers):
     servers.respond(S1._replace(stick_server="typo/s1"), ENABLED, 0)
     assert servers.list_stick_servers({"app"}) == {A: ("typo/s1",), B: ()}
