@@ -30,7 +30,8 @@ class ServiceFile:
         is_optional: bool = False,
     ) -> None:
         self._path = path
-        self._load = lambda file: {} if is_optional and not file.exists() else load(file)
+        self._load_existing = load
+        self._is_optional = is_optional
         self.watcher = watcher or ConfigWatcher(lambda: [path], WriteMonitor())
         self._copy = LastValidFiles(copy_directory, lambda: [path])
         try:
@@ -42,6 +43,9 @@ class ServiceFile:
             self.configs, self._error = {}, error.problems[0]
             log.warning("%s", self.problem)
         self.reloads = 0
+
+    def _load(self, path: Path) -> dict[str, ServiceConfig]:
+        return {} if self._is_optional and not path.exists() else self._load_existing(path)
 
     @property
     def problem(self) -> str:
