@@ -174,7 +174,9 @@ class NewFlows:
             return not is_copy and (self.was_sole_forwarder or not is_standby or bool(table.scope.return_addresses))
         deadline_ms, updated_ms = times_ms(remote_value)
         is_closed = remote_value[STATE_OFFSET] in CLOSED_STATES
-        if is_closed and self._traffic.estimate_packet_ms(entry) < updated_ms - TIMEOUT_RESOLUTION_MS:
+        # A packet in the same second as the close counts as later only if it can belong to a new connection.
+        doubt_ms = 0 if table.is_same_connection(value, remote_value) else TIMEOUT_RESOLUTION_MS
+        if is_closed and self._traffic.estimate_packet_ms(entry) < updated_ms - doubt_ms:
             return False
         if is_copy or has_newer_seqadj(value, remote_value):
             return has_newer_seqadj(value, remote_value)

@@ -523,3 +523,17 @@ def test_master_whose_agent_has_stopped_before_its_first_tests_announces_the_ser
         world.begin(Fault.POWER, master)
         world.run_for(ABSENCE_S)
         assert len(standby.networks) == 2
+
+
+def test_connection_stays_closed_if_its_last_response_passed_a_gateway_without_an_agent() -> None:
+    """The entry's timeout dates that response only to a second, so it could be later than the reset."""
+    with start(TCP, layouts=TWO_GATEWAYS) as world:
+        (flow,) = open_flows(world, 1)
+        with fault(world, Fault.AGENT_STOPPED, world.gateways[0]):
+            world.move_route(world.datacenters[1])
+            world.run_for(1)
+            assert not list_broken(world, [flow])
+            flow.close(resets=True)
+            world.run_for(1)
+        world.run_for(10 + SCAN_S + ENDED_FLOW_TIMEOUT_S)
+        assert not list_holders(world, flow)
