@@ -225,7 +225,7 @@ logins: setup-dev current-proxies ## Keep the users of real applications logged 
 
 proxy-guarantees: setup-dev current-proxies ## Compare sites with and without Rocinante, in all forms and releases of the proxies
 	@$(BOOTSTRAP) apt-test
-	$(PY) -m pytest -p no:cacheprovider -m slow tests/differential/proxies $(ARGS)
+	$(PY) -m pytest -p no:cacheprovider -m slow tests/differential/proxies tests/integration/agents/haproxy/test_generated.py $(ARGS)
 
 patroni: setup-dev ## Test PostgreSQL failover with Patroni (root)
 	@$(BOOTSTRAP) apt patroni postgresql

@@ -60,7 +60,8 @@ def test_stream_script_passes_eslint(tmp_path, monkeypatch):
     }
     (config := tmp_path / "eslintrc.json").write_text(json.dumps(settings))
     (script := tmp_path / "stream.js").write_text(render_script())
-    lint("eslint", "--no-eslintrc", "--format=unix", "--config", config, script)
+    monkeypatch.chdir(tmp_path)  # ESLint 6 fails on a file outside the working directory
+    lint("eslint", "--no-eslintrc", "--format=unix", "--config", config, script.name)
 
 
 def test_running_agent_does_not_import_jinja2():

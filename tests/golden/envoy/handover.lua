@@ -17,6 +17,11 @@ local SERVICES = {
   },
 }
 
+-- Returns the part of a cookie or a marker that names its backend (cookies.py).
+local function get_tag(value)
+  return value:sub(29, 48)
+end
+
 -- Envoy joins repeated headers with a comma, which does not separate cookies.
 local function read_cookies(headers)
   local text = headers:get("cookie")
@@ -37,10 +42,6 @@ local function set_cookie(headers, cookie)
   headers:replace("cache-control", directives)
   for _, name in ipairs(SHARED_CACHE_HEADERS) do headers:remove(name) end
   headers:add("set-cookie", cookie)
-end
-
-local function get_tag(value)
-  return value:sub(29, 48)
 end
 
 -- Returns the tag of an issued cookie or nil, and the format of the Set-Cookie value for a marker (cookie_routes.py).

@@ -15,7 +15,7 @@ from tests.support.datacenters import Datacenters
 from tests.support.doc_examples import EXAMPLES_DIRECTORY
 from tests.support.polling import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended]
+pytestmark = pytest.mark.slow
 
 
 def test_status_of_a_dead_instance_or_a_lost_datacenter_expires(tmp_path):

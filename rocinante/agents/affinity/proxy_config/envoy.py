@@ -32,6 +32,7 @@ _BROWSER_HEADERS: Final = ("x-forwarded-for", "user-agent", "origin", "sec-fetch
 """What the agent needs to decide on a cookie."""
 
 _LuaTable = dict[str, object]
+_COOKIE_SETTINGS: Final[_LuaTable] = {"SHARED_CACHE_HEADERS": [name.lower() for name in SHARED_CACHE_HEADERS]}
 
 
 def render_part(services: Sequence[ServiceConfig], options: ProxyOptions, *, has_leases: bool = True) -> str:
@@ -68,9 +69,10 @@ def render_script(
         "HAS_LEASES": has_leases,
         "LEASED_BYTES_MAX": _LEASED_BYTES_MAX,
         "KEY_BYTES_MAX": SESSION_KEY_BYTES_MAX,
+        **_COOKIE_SETTINGS,
     }
     has_known_keys = not all(service.is_issued or service.is_learned for service in services)
-    scripts = [*["envoy_hash.lua"] * has_known_keys, "envoy_routes.lua", "envoy.lua"]
+    scripts = ["envoy_cookies.lua", *["envoy_hash.lua"] * has_known_keys, "envoy_routes.lua", "envoy.lua"]
     tables = {service.name: _describe_service(service, options) for service in services}
     return _render_lua(tables, settings, scripts, "--part script")
 
@@ -81,7 +83,7 @@ def render_handover(services: Sequence[ServiceConfig]) -> str:
         service.name: _describe_cookie(service) | {"routes": {item.tag: item.backend for item in routes}}
         for service, routes in zip(services, map(list_cookie_routes, services), strict=True)
     }
-    return _render_lua(tables, {}, ["envoy_handover.lua"], "--handover")
+    return _render_lua(tables, _COOKIE_SETTINGS, ["envoy_cookies.lua", "envoy_handover.lua"], "--handover")
 
 
 def _render_lua(services: Mapping[str, _LuaTable], settings: _LuaTable, scripts: list[str], option: str) -> str:
@@ -89,8 +91,8 @@ def _render_lua(services: Mapping[str, _LuaTable], settings: _LuaTable, scripts:
         "envoy/script.lua.j2",
         (format_lua,),
         services=services,
-        settings=settings | {"SHARED_CACHE_HEADERS": [name.lower() for name in SHARED_CACHE_HEADERS]},
-        scripts=["envoy_cookies.lua", *scripts],
+        settings=settings,
+        scripts=["envoy_tag.lua", *scripts],
         option=option,
     )
 

@@ -20,10 +20,6 @@ local function set_cookie(headers, cookie)
   headers:add("set-cookie", cookie)
 end
 
-local function get_tag(value)
-  return value:sub(29, 48)
-end
-
 -- Returns the tag of an issued cookie or nil, and the format of the Set-Cookie value for a marker (cookie_routes.py).
 local function find_tag(service, headers)
   local cookies, name, tag = " " .. (read_cookies(headers) or "")
