@@ -123,7 +123,8 @@ def test_deployment_stops_at_a_broken_release(fleet):
     fleet.wait_status(broken, health="down", gets_new_sessions=False)
     assert list_new_backends(fleet) == {other.address}
     fleet.balancers["dc1"].reload()
-    assert not fleet.get_status(broken).gets_new_sessions
+    status = fleet.get_status(broken)  # a Python balancer lists nothing between its processes
+    assert not (status and status.gets_new_sessions)
     assert list_new_backends(fleet) == {other.address}
 
 

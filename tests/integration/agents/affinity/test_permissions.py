@@ -91,7 +91,7 @@ def test_balancers_and_pipeline_work_with_narrow_permissions(cluster, site, conn
 
     connect("haproxy")
     haproxy_agent, peer_port = site.start_haproxy_agent(cluster.endpoints())
-    site.start_haproxy(haproxy_agent, peer_port, web_service(apps, cookie="route", issued=True))
+    site.start_haproxy(haproxy_agent, peer_port, web_service(apps, cookie="route", issued=True, ttl="2s"))
     client = connect("proxy")
     services = web_service(apps, ttl="2s") | {
         name: {"cookie": "sid", "backends": addresses, "mirror": False, "failover": True} for name in ("api", "blog")

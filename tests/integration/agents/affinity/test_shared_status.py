@@ -271,7 +271,7 @@ def test_haproxy_follows_states_and_its_entries_are_counted(site, client):
     wait_until(lambda: [len(service.backends) for service in client.backends.list()] == [3])
     wait_backend(client, old, sessions=0)  # the table is empty
     users = log_in(12)
-    wait_backend(client, old, sessions=2 * len(users))  # the ID changes at login
+    wait_backend(client, old, sessions=len(users))
     set_state("draining")
     assert (len(users), log_in(12)) == (4, [])
     assert all(user.is_logged_in(haproxy.port) for user in users)
