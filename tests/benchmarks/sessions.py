@@ -182,7 +182,7 @@ def start_haproxy_row(site: Site, endpoints: Sequence[str], backends: Sequence[s
     cluster = site.enter_context(Cluster(site.allocate()[0], len(endpoints)))
     cluster.start()
     with chdir(extract_release(PREVIOUS_RELEASE)):
-        agent, peer_port = site.start_haproxy_agent(cluster.endpoints(), has_services=False)
+        agent, peer_port = site.start_haproxy_agent(cluster.endpoints())
     text = generated.generate_with_release(PREVIOUS_RELEASE, services, "haproxy").replace(":35012", ":25012")
     yield start(f"release {PREVIOUS_RELEASE}", text, agent, peer_port)
 

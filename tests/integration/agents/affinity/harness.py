@@ -268,13 +268,13 @@ class Site(ExitStack):
         self.run(agent)
         return agent
 
-    def start_haproxy_agent(self, endpoints: Sequence[str], *, has_services: bool = True) -> tuple[Server, int]:
+    def start_haproxy_agent(self, endpoints: Sequence[str]) -> tuple[Server, int]:
         """Returns the agent, whose `port` serves agent checks, and the port for its peers."""
         directory, port = self.allocate()
         peer_port = free_port()
         command = ["-m", "rocinante", "-c", ",".join(endpoints), "agent", "haproxy", f"--control={directory}/control"]
         command += [f"--listen=127.0.0.1:{peer_port}", f"--agent-check=127.0.0.1:{port}"]
-        command += [f"--services={directory}/services.yaml"] * has_services
+        command += [f"--services={directory}/services.yaml"] * (Path.cwd() == ROOT)  # 0.11 reads no services
         self.run(agent := Server(directory, port, sys.executable, command))
         return agent, peer_port
 
