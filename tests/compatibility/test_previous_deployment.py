@@ -1,5 +1,6 @@
 """Runs the deployment script of the previous release's manual, with that release's files for HAProxy and nginx."""
 
+import json
 import os
 import re
 import subprocess
@@ -7,6 +8,7 @@ import sys
 from contextlib import chdir
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import psutil
 import pytest
@@ -15,7 +17,6 @@ from rocinante.client import Client
 from tests.compatibility.released import PREVIOUS_RELEASE, export_release, extract_release
 from tests.integration.agents.affinity import generated, harness
 from tests.integration.agents.affinity.harness import Site, load_recipe, send, web_service
-from tests.integration.agents.haproxy.processes import LoadBalancer
 from tests.support.cluster import Cluster
 from tests.support.polling import wait_until
 from tests.support.tools import requires
@@ -32,14 +33,11 @@ def release(tmp_path, monkeypatch):
     return extract_release(PREVIOUS_RELEASE)
 
 
-def start_released_haproxy(site, agent, peer_port, apps):
-    text = load_recipe("haproxy/haproxy.cfg", backend_ports=[app.port for app in apps])
-    frontend = "frontend web\n  bind {address}:{port}\n  default_backend app\n"
-    text = frontend + text.replace("35011", str(agent.port), 1)
-    haproxy = LoadBalancer(site.allocate()[0], f"lb{peer_port}", peer_port, text, {})
-    site.callback(haproxy.stop)
-    haproxy.start()
-    return haproxy
+def start_released_haproxy(site, agent, peer_port, services):
+    (file := site.allocate()[0] / "services.yaml").write_text(json.dumps({"services": services}))
+    text = generated.generate_with_release(PREVIOUS_RELEASE, file, "haproxy").replace(":35012", ":25012")
+    with mock.patch.object(harness, "render_backends", return_value=text):
+        return site.start_haproxy(agent, peer_port, services)
 
 
 def has_connections(pid, ports):
@@ -58,7 +56,7 @@ def test_deployment_ends_after_an_upgrade_and_the_replacement_of_proxy_hosts(rel
         def add_hosts():
             agent = site.start_agent(client.endpoints, services, is_managed=True)
             checks, peer_port = site.start_haproxy_agent(client.endpoints)
-            haproxy = start_released_haproxy(site, checks, peer_port, apps)
+            haproxy = start_released_haproxy(site, checks, peer_port, services)
             return generated.start_generated(site, "nginx", agent), agent, haproxy, checks
 
         with chdir(release):
