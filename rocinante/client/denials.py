@@ -1,4 +1,4 @@
-"""Recognizes the errors that only other credentials can end, so that nobody takes them for an outage."""
+"""Recognizes the errors that only other credentials can end, so that no caller takes them for an outage."""
 
 from collections.abc import Callable
 from typing import Final

@@ -1,6 +1,6 @@
 """The IDs of the etcd leases that implement the `ttl` of a write.
 
-Nobody renews such a lease, so a linked datacenter can tell that its key has expired without hearing from the writer. It
+No client renews such a lease, so a linked datacenter can expire its key without contact with the writer. It
 recognizes the lease by its ID, which no node generates for any other lease."""
 
 import secrets

@@ -173,7 +173,7 @@ LINK_KEYS: Final = (
     rule_mutant(
         "K5",
         "a datacenter that runs counts as silent",
-        (KEY_EXPIRY, "heard_s.get(name, -math.inf) + hold_s", "-math.inf"),
+        (KEY_EXPIRY, "contact_s.get(name, -math.inf) + hold_s", "-math.inf"),
         test=f"{SCENARIOS}::test_key_with_a_ttl_expires_while_its_datacenter_is_silent",
     ),
     rule_mutant(

@@ -12,7 +12,7 @@ GENERATED_PREFIX: Final = "rocinante_"
 """The start of the name of a generated backend."""
 CHECKING_RESPONSE: Final = "checking"
 AGENT_ABSENT_AFTER_S: Final = 5
-"""The response with which the agent says that it checks a service, and the time without it after which HAProxy's own
+"""The response with which the agent reports that it checks a service, and the time without it after which HAProxy's own
 checks decide. That time covers a restart of the agent."""
 FRAME_BYTES_MAX: Final = 64 * 1024
 """Maximum frame size. HAProxy's frames fit in its buffer, which is 16 KiB unless `tune.bufsize` is raised."""

@@ -1,4 +1,4 @@
-"""Checks the servers about which HAProxy asks, with the pool and the checker of the other agents.
+"""Checks the servers in HAProxy's agent checks, with the pool and the checker of the other agents.
 
 HAProxy's configuration decides which backends exist, because no session can go elsewhere. The services file adds their
 check and settings. A service that the file lacks gets the default check, which only connects."""

@@ -75,7 +75,7 @@ class CheckRounds:
 
 def judge_result(result: object) -> CheckResult:
     """Interprets what a check has returned or raised. Only a refused connection or a missing route proves that the
-    backend cannot be reached. A timeout does not say whether it had accepted the connection, so it may only be busy."""
+    backend cannot be reached. A timeout does not show if it had accepted the connection, so it may only be busy."""
     if not isinstance(result, BaseException):
         return PASSED if result is None or result else CheckResult(CheckOutcome.UNHEALTHY, "the check failed")
     error: BaseException | None = result

@@ -146,7 +146,7 @@ class BackendTracker(ClosingContext):
             due_s = time.monotonic() + self._check_interval_s
             states = self._view.states
             results = rounds.run_round(parse_address_keys(self._backends))
-            with self._lock:  # a backend that has been enabled meanwhile may be another process by now
+            with self._lock:  # a backend that has been enabled during its check may be a new process
                 enabled = states.keys() - self._view.states.keys()
                 current = {backend: result for backend, result in results.items() if str(backend) not in enabled}
                 self._record(health, current, CheckKind.REGULAR)

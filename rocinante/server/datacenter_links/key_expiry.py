@@ -43,8 +43,8 @@ class RemoteKeyExpiry:
         self._once_linked: set[str] = set()
         self._absences: dict[str, _Absence] = {}
 
-    async def expire_keys(self, config: ClusterConfig, heard_s: Mapping[str, float]) -> None:
-        """Proposes the expiries that are due. `heard_s` has the time at which each datacenter was last known to run.
+    async def expire_keys(self, config: ClusterConfig, contact_s: Mapping[str, float]) -> None:
+        """Proposes the expiries that are due. `contact_s` has the time at which each datacenter was last known to run.
         Call it periodically. Raises RocinanteError."""
         state = self._node.state
         self._once_linked.update(state.imports)
@@ -56,7 +56,7 @@ class RemoteKeyExpiry:
             if absence is None or absence.is_retired != (name not in configured):
                 absence = self._absences[name] = _Absence(name not in configured, now_s + hold_s)
             if not absence.is_retired:
-                start_s = max(absence.start_s, heard_s.get(name, -math.inf) + hold_s)
+                start_s = max(absence.start_s, contact_s.get(name, -math.inf) + hold_s)
             elif name in self._once_linked and name not in state.imports:
                 start_s = min(absence.start_s, now_s)
             else:

@@ -430,8 +430,8 @@ class LinkManager:
                 for origin, import_state in state.imports.items():
                     if import_state.sweeping:
                         await self._sweep_stale_flows(origin)
-                heard_s = {name: metrics.heard_s for name, metrics in self._metrics.items()}
-                await remote_keys.expire_keys(self._config, heard_s)
+                contact_s = {name: metrics.contact_s for name, metrics in self._metrics.items()}
+                await remote_keys.expire_keys(self._config, contact_s)
             except RocinanteError as error:
                 logger.debug("link maintenance failed, will retry: %s", error)
             await asyncio.sleep(_POLL_INTERVAL_S)

@@ -59,7 +59,7 @@ class InboundLinkMetrics:
         self._partial_progress = (0, 0.0)
 
     @property
-    def heard_s(self) -> float:
+    def contact_s(self) -> float:
         """The time at which the source was last known to run. A hub goes on sending messages without it."""
         return self.last_message_s - self.transit_ms / 1000
 

@@ -138,7 +138,7 @@ class Fleet:
             self.balancers[name] = Balancer(site, kind, endpoints, token, self.apps[name], self.apps[other])
 
     def get_status(self, app: App, datacenter: str = "dc2"):
-        """By default, asks the datacenter that does not list the backend."""
+        """By default, queries the datacenter that does not list the backend."""
         backends = [item for service in self.pipelines[datacenter].backends.list("web") for item in service.backends]
         return next((item for item in backends if item.address == app.address), None)
 

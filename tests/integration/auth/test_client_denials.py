@@ -1,4 +1,4 @@
-"""Tests that the Python client works with the least permissions of the manual, and says when it lacks one."""
+"""Tests that the Python client works with the least permissions of the manual, and reports when it lacks one."""
 
 import pytest
 

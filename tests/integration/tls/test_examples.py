@@ -1,4 +1,4 @@
-"""Tests that the examples for other languages work with a cluster that has a secret, as their comments say."""
+"""Tests that the examples for other languages work with a cluster that has a secret, as documented."""
 
 import os
 import subprocess
