@@ -13,6 +13,7 @@ from operator import itemgetter
 from typing import Final
 
 from rocinante.errors import InvalidArgument, RocinanteError
+from rocinante.formats.ttl_leases import is_ttl_lease
 from rocinante.pb.etcd import rpc_pb2
 from rocinante.state import constants, etcd_alarms, flow_causal_order, flow_decisions, time_correction
 from rocinante.state.auth_store import OLD_AUTH_REVISION_ERROR, apply_auth_request, decode_auth_request
@@ -137,6 +138,8 @@ class CommandApplier:
         state.tables.links.neutral_renewals = state.cluster_version.neutral_renewals
         state.tables.tombstones.is_monotonic = state.cluster_version.monotonic_tombstones
         state.tables.notes_expiries = state.cluster_version.expiry_notes
+        state.tables.always_keeps_tombstones = state.cluster_version.universal_tombstones
+        state.tables.neutral_recovery_tables = state.cluster_version.neutral_recovery_tables
         state.replicated_keys.replicates_leases = state.cluster_version.replicates_leases
 
     def apply(self, index: int, term: int, data: bytes) -> AppliedEntry:
@@ -276,6 +279,8 @@ class CommandApplier:
                 self._state.replicated_keys.init_latest_timestamp()
             if current.causal_links and not previous.causal_links:
                 recovery.init_link_history(self._state, index)
+            if current.revokes_unused_leases and not previous.revokes_unused_leases:
+                self._state.leases.remove_leaked(self._state.uptime_ms)
         self._advance_log_epochs(index, term, b"", 0)
         self._state.index, self._state.term = index, term
 
@@ -406,19 +411,23 @@ class CommandApplier:
         return self._revoke_expired_leases(expired_ids, proposal.uptime_ms)
 
     def _revoke_expired_leases(self, lease_ids: list[int], now_ms: int) -> int:
-        """Revokes the listed leases that have expired at `now_ms`, and returns how many were revoked."""
+        """Revokes the listed leases that have expired at `now_ms` or are unused, and returns their number."""
         leases = self._state.leases
         revoked_count = 0
         deleted_keys = 0
         for lease_id in lease_ids:
             lease = leases.all.get(lease_id)
-            if lease is None or leases.expiry_time_ms(lease) > now_ms:
+            if lease is None or not (leases.expiry_time_ms(lease) <= now_ms or self._is_lease_unused(lease_id)):
                 continue
             if deleted_keys >= constants.LEASE_EXPIRE_KEYS:
                 break
             deleted_keys += self._revoke_lease(lease_id, is_expiry=True)
             revoked_count += 1
         return revoked_count
+
+    def _is_lease_unused(self, lease_id: int) -> bool:
+        is_revocable = self._state.cluster_version.revokes_unused_leases and is_ttl_lease(lease_id)
+        return is_revocable and not self._state.leases.has_keys(lease_id)
 
     def _apply_auth_change(self, body: memoryview) -> CommandValue:
         self._state.auth_store = apply_auth_request(self._state.auth_store, decode_auth_request(body))

@@ -101,6 +101,19 @@ class ClusterVersion(NamedTuple):
     """Whether consecutive small flow deletions are applied as one (`flow_deletion_runs.py`)."""
     protected_status: bool = False
     """Whether status records are exempt from the flow quota and from deletions that do not name their zone."""
+    revokes_unused_leases: bool = False
+    """Whether the lease of a write with a `ttl` is revoked once it has no key (`unused_leases.py`)."""
+    universal_tombstones: bool = False
+    """Whether a cluster without links keeps the tombstones of deleted flows too."""
+    neutral_recovery_tables: bool = False
+    """Whether a shortened deadline in a replica that is being recovered leaves no tombstone. The merge removes the
+    record from that table, after which the tombstone would count as the end of a live flow."""
+    implied_stick_clears: bool = False
+    """Whether a stick entry that follows a clear counts as that clear's arrival (`stick_tables/new_entries.py`)."""
+    relayed_clocks: bool = False
+    """Whether timestamps also follow the fastest clock that any linked datacenter has reached."""
+    lossless_time_steps: bool = False
+    """Whether a forward correction of the cluster time moves every deadline, so that no flow expires early."""
 
     def supports(self, kind: CommandKind) -> bool:
         return self.number >= COMMAND_MIN_VERSIONS[kind]
@@ -124,6 +137,15 @@ _VERSION_6: Final = _VERSION_5._replace(
 )
 _VERSION_7: Final = _VERSION_6._replace(number=7, expiry_notes=True, deletion_runs=True)
 _VERSION_8: Final = _VERSION_7._replace(number=8, protected_status=True)
+_VERSION_9: Final = _VERSION_8._replace(
+    number=9,
+    revokes_unused_leases=True,
+    universal_tombstones=True,
+    neutral_recovery_tables=True,
+    implied_stick_clears=True,
+    relayed_clocks=True,
+    lossless_time_steps=True,
+)
 _ALL_VERSIONS: Final = (
     FIRST_CLUSTER_VERSION,
     _VERSION_2,
@@ -133,6 +155,7 @@ _ALL_VERSIONS: Final = (
     _VERSION_6,
     _VERSION_7,
     _VERSION_8,
+    _VERSION_9,
 )
 LATEST_CLUSTER_VERSION: Final = _ALL_VERSIONS[-1]
 OLDEST_SERVED_VERSION: Final = _VERSION_8

@@ -67,6 +67,10 @@ class LeaseReads:
         return sorted(lease_ids)
 
     def find_expired_leases(self, now_ms: int, limit: int) -> list[int]:
-        """Returns the IDs of up to `limit` leases that have expired at the uptime `now_ms`."""
+        """Returns the IDs of up to `limit` leases that have expired at the uptime `now_ms`, or are unused."""
         with self.lock:
-            return self._state.leases.find_expired(now_ms, limit)
+            leases = self._state.leases
+            lease_ids = leases.find_expired(now_ms, limit)
+            if self._state.cluster_version.revokes_unused_leases:
+                lease_ids += leases.unused.find(now_ms, limit - len(lease_ids))
+            return lease_ids

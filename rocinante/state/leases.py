@@ -26,6 +26,7 @@ from rocinante.state import constants
 from rocinante.state.kv import errors
 from rocinante.state.kv.lazy_delete import DeferredDeletion
 from rocinante.state.kv.mvcc import KvStore, LeaseChange
+from rocinante.state.unused_leases import UnusedLeaseFinder, select_leaked_leases
 
 TTL_S_MAX: Final = 9_000_000_000
 """Maximum lease TTL, equal to etcd's limit."""
@@ -36,6 +37,8 @@ EXPIRY_PENDING_MS: Final = (1 << 64) - 1
 time is not known yet."""
 _VERIFY_BATCH_KEYS: Final = 64
 """Number of keys that are verified in one step across small leases (about 2 ms)."""
+_LEAKED_IDLE_MS_MIN: Final = 300_000
+"""Kubernetes attaches further keys to a lease for a minute after its grant."""
 _TIMESTAMP_LAYOUT: Final = struct.Struct(">Q")
 _LEASE_ID_LAYOUT: Final = struct.Struct(">q")
 _PROPOSAL_LAYOUT: Final = struct.Struct(">QQQ")
@@ -72,6 +75,9 @@ class _LeaseKeys:
     def all(self) -> set[bytes]:
         return self.verified | self.unverified
 
+    def __bool__(self) -> bool:
+        return bool(self.verified or self.unverified)
+
 
 class LeaseTable:
     """All leases of the replicated state, with their attached keys and expiry queue."""
@@ -101,6 +107,7 @@ class LeaseTable:
         self.pending_renewals: dict[int, int] = {}
         """Maps each lease granted or renewed after the last uptime proposal to the log index of that grant or renewal.
         Ordered by index."""
+        self.unused = UnusedLeaseFinder()
 
     def __len__(self) -> int:
         return len(self.all)
@@ -161,6 +168,8 @@ class LeaseTable:
             del self.pending_renewals[lease_id]
             ttl_s = self.all[lease_id].ttl_s
             self._store_lease(lease_id, Lease(ttl_s, uptime_ms + ttl_s * 1000))
+            if lease_id not in self._keys:
+                self.unused.await_write(lease_id, uptime_ms)
         self.find_expired(uptime_ms, 0)
 
     def remaining_ms(self, lease: Lease, now_ms: int) -> int:
@@ -245,10 +254,13 @@ class LeaseTable:
         for key, old_lease, new_lease in changes:
             if old_lease != new_lease and (keys := self._keys.get(old_lease)) is not None:
                 keys.verified.discard(key)
+                if not keys:
+                    self.unused.abandon(old_lease)
                 if self._pin_count:
                     self._detached_keys.append((old_lease, key))
             if new_lease:
                 self._keys.setdefault(new_lease, _LeaseKeys()).verified.add(key)
+                self.unused.discard(new_lease)
 
     def next_unverified_keys(self, lease_id: int = 0) -> list[bytes]:
         """Returns the keys that the next `verify_keys` call for this lease will read. With lease ID 0, returns those
@@ -272,6 +284,8 @@ class LeaseTable:
             if version is not None and version.lease == lease_id:
                 keys.verified.add(key)
         keys.unverified.difference_update(batch)
+        if not keys:
+            self.unused.abandon(lease_id)
         return True
 
     def verify_next_batch(self) -> bool:
@@ -294,11 +308,28 @@ class LeaseTable:
         versions = self._store.keys.get_latest_many(names, skip_values=True)
         return [key for key, version in zip(names, versions, strict=True) if version and version.lease == lease_id]
 
+    def has_keys(self, lease_id: int) -> bool:
+        """Returns whether a lease has keys, with the same result on every node. It may read them from disk."""
+        while self.verify_keys(lease_id):
+            pass
+        return bool(self.attached_keys(lease_id))
+
+    def remove_leaked(self, uptime_ms: int) -> None:
+        """Removes the leases that earlier releases have leaked. Runs once, on the upgrade to cluster version 9."""
+        idle_leases = (
+            (lease_id, lease.ttl_s)
+            for lease_id, lease in self.all.items()
+            if lease.expires_ms - lease.ttl_s * 1000 <= uptime_ms - _LEAKED_IDLE_MS_MIN and not self.has_keys(lease_id)
+        )
+        for lease_id in select_leaked_leases(idle_leases):
+            self.remove(lease_id)
+
     def remove(self, lease_id: int) -> None:
         """Removes a revoked or expired lease."""
         del self.all[lease_id]
         self.pending_renewals.pop(lease_id, None)
         self._expired.pop(lease_id, None)
+        self.unused.discard(lease_id)
         self._retain_detached_keys(lease_id)
         self._keys.pop(lease_id, None)
 
@@ -334,7 +365,7 @@ class LeaseTable:
             pairs = list(self._detached_keys)
         yield from pairs
 
-    def load(self, leased: Iterable[tuple[int, bytes]]) -> None:
+    def load(self, leased: Iterable[tuple[int, bytes]], uptime_ms: int) -> None:
         """Rebuilds the expiry queue and key attachments after leases were read from a snapshot. `leased` contains
         (lease ID, key) for each key with a lease. Raises ValueError."""
         if {lease_id for lease_id, lease in self.all.items() if lease.expires_ms == EXPIRY_PENDING_MS} != set(
@@ -351,6 +382,9 @@ class LeaseTable:
             if owner in self.all:
                 self._keys.setdefault(owner, _LeaseKeys()).unverified.add(key)
         self._unverified_leases = list(self._keys)
+        for lease_id in self.all:
+            if lease_id not in self._keys:
+                self.unused.await_write(lease_id, uptime_ms)
 
 
 # --- Bodies of the LEASE_* and UPTIME commands (big endian)
@@ -387,7 +421,7 @@ class UptimeProposal(NamedTuple):
 
 def encode_uptime(proposal: UptimeProposal, expired_ids: Iterable[int]) -> bytes:
     """Encodes the body of an UPTIME command: `u64 term | u64 index | u64 uptime (ms) | i64 lease…`. The command revokes
-    the listed leases if they have expired."""
+    the listed leases if they have expired or, from cluster version 9, are unused (`unused_leases.py`)."""
     return b"".join((_PROPOSAL_LAYOUT.pack(*proposal), *map(_LEASE_ID_LAYOUT.pack, expired_ids)))
 
 

@@ -2,7 +2,8 @@
 
 A correction shifts everything that was stamped with the wrong time, so flows and stick entries keep their remaining
 lifetime. Writers may have set timestamps from their own correct clocks, so a timestamp is shifted only if it is closer
-to the wrong time than to the new one. Leases and sessions expire by uptime, which is not affected.
+to the wrong time than to the new one. From cluster version 9, a step forward shifts the deadlines of all flows.
+Leases and sessions expire by uptime, which is not affected.
 
 Flows from linked datacenters use their source's time and are not shifted. Neither are the stamps of replicated keys, or
 of stick entries in a linked cluster: other datacenters already have them, and a later write must exceed them there.
@@ -120,8 +121,9 @@ def _apply_correction(state: ReplicatedState, correction: TimeCorrection) -> int
     for origin, imported in links.imports.items():
         if imported.local_ms:
             here_ms = max(1, min(imported.local_ms + step_ms, state.now_ms))
-            links.set(origin, imported._replace(local_ms=here_ms, skew_ms=0))  # the link measures the skew again
-    if links.tracks_changes:  # forces other datacenters to do a full sync
+            # The link measures the skew again.
+            links.set(origin, imported._replace(local_ms=here_ms, skew_ms=0, lead_ms=0))
+    if links.tracks_changes or state.cluster_version.universal_tombstones:  # other datacenters then do a full sync
         state.tables.tombstones.clear()
         state.tables.tombstones.since = state.entry.index
     return state.time_corrections
@@ -132,9 +134,14 @@ def _correct_flow_timestamps(state: ReplicatedState, correction: TimeCorrection)
         shifted = correction.correct_timestamps(times_ms)
         return np.minimum(shifted, np.uint64(correction.correct_ms)) if correction.offset_ms < 0 else shifted
 
+    # A deadline beyond the middle of a forward step can come from a client's correct clock, or from a long lifetime.
+    # The first kind then expires late, which loses nothing.
+    shifts_all = state.cluster_version.lossless_time_steps and correction.offset_ms > 0
+    shift_deadlines = partial(_shift_deadlines, offset=correction.offset_ms)
+    correct_deadlines = shift_deadlines if shifts_all else correction.correct_timestamps
     for origin in state.tables.tables.keys() - state.tables.links.imports.keys():
         for store in state.tables.get_stores(origin):
-            _rewrite_timestamps(store, correction.correct_timestamps, correct_update_times)
+            _rewrite_timestamps(store, correct_deadlines, correct_update_times)
 
 
 def _correct_stick_timestamps(state: ReplicatedState, correction: TimeCorrection) -> None:

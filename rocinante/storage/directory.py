@@ -366,6 +366,22 @@ def read_identity(path: Path) -> NodeIdentity | None:
     return stored["identity"] if stored is not None and stored["complete"] else None
 
 
+def read_lineage(path: Path) -> str:
+    """Returns the lineage of a data directory, even if its initialization is incomplete. Raises DataDirectoryError."""
+    try:
+        stored = LockedDataDirectory(path)._read_identity()
+    except OSError as error:
+        raise classify_startup_error(path, error) from error
+    return "" if stored is None else str(stored["identity"].lineage)
+
+
+def reinitialize_directory(path: Path, identity: NodeIdentity) -> None:
+    """Atomically makes the next open discard the contents of a directory, and initialize it with `identity`. Raises
+    OSError or DirectoryUnavailableError."""
+    with lock_exclusive(path):
+        LockedDataDirectory(path)._write_identity(identity, complete=False)
+
+
 def _lock_or_close(lock: int, path: Path, operation: int) -> None:
     """Locks a directory's open lock file without blocking, and closes the file on failure. Raises
     DirectoryUnavailableError if another process holds the lock, or OSError."""

@@ -3,7 +3,7 @@
 The flow tables use it to determine which origins are linked and when their flows expire. The commands that modify it
 are in `state/datacenter_links/`, and docs/internals/links.md specifies them. A client's mirror has no links."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
@@ -118,6 +118,11 @@ class LinkImportState(NamedTuple):
     """Whether the running full sync has yet to bring keys or stick entries that were skipped before it."""
     sync_position: EpochPosition | None = None
     """See `ReplicaInfo.sync_position`. Set from cluster version 8, until the replica reaches its next position."""
+    lead_ms: int = 0
+    """How far the fastest clock that the source has measured is ahead of the origin's. Set from cluster version 9.
+
+    A wiped datacenter thus follows that clock before it has reached its datacenter. No source passes a lead on, so a
+    clock that is corrected does not live on in a cycle of links."""
 
     @property
     def has_skipped_shared_data(self) -> bool:
@@ -155,6 +160,10 @@ def is_recovery_origin(origin: str) -> bool:
     return "@" in origin
 
 
+def _find_largest_skew_ms(skews_ms: Iterable[int]) -> int:
+    return max([0, *(skew_ms for skew_ms in skews_ms if skew_ms <= SKEW_MS_MAX)])
+
+
 class LinkRegistry:
     """Replicated state of all datacenter links. Every update replaces the `imports` mapping (copy-on-write), so it can
     be read without a lock."""
@@ -165,6 +174,8 @@ class LinkRegistry:
         self.max_skew_ms = 0
         """How far the fastest clock among the linked datacenters is ahead of this cluster's. Timestamps follow that
         clock."""
+        self.measured_skew_ms = 0
+        """Like `max_skew_ms`, but without the leads that the sources have reported."""
         self.imports: Mapping[str, LinkImportState] = {}
         self.neutral_renewals = True
         """Value of `ClusterVersion.neutral_renewals`, which also affects reads (`record_copies.py`)."""
@@ -194,7 +205,9 @@ class LinkRegistry:
         if import_state is not None:
             others[origin] = import_state
         self.imports = others
-        self.max_skew_ms = max([0, *(other.skew_ms for other in others.values() if other.skew_ms <= SKEW_MS_MAX)])
+        self.measured_skew_ms = _find_largest_skew_ms(link.skew_ms for link in others.values())
+        relayed_ms = _find_largest_skew_ms(link.skew_ms + link.lead_ms for link in others.values())
+        self.max_skew_ms = max(self.measured_skew_ms, relayed_ms)
 
     def update_startup_hold(self, node_start_ms: int, now_ms: int) -> None:
         """Holds the sources' clocks for the first `hold_ms` after this node's start, and then releases them.

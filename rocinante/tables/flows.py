@@ -74,6 +74,10 @@ class FlowTables:
         """Value of `ClusterVersion.causal_links` (`state/cluster_versions.py`) for the entry being applied."""
         self.notes_expiries = False
         """Value of `ClusterVersion.expiry_notes`."""
+        self.always_keeps_tombstones = False
+        """Value of `ClusterVersion.universal_tombstones`."""
+        self.neutral_recovery_tables = False
+        """Value of `ClusterVersion.neutral_recovery_tables`."""
         self.protects_status = False
         """Value of `ClusterVersion.protected_status` for the entry being applied."""
         self.now_ms = 0
@@ -190,7 +194,8 @@ class FlowTables:
             store.explicit_deadlines.write(store.put(keys, slots), sources)
         for store in table.stores.values():
             if store.shortened_rows:
-                self.tombstones.add_rows(origin, store, np.unique(store.shortened_rows), self.entry)
+                if not (self.neutral_recovery_tables and is_recovery_origin(origin)):
+                    self.tombstones.add_rows(origin, store, np.unique(store.shortened_rows), self.entry)
                 store.shortened_rows = []
         return FlowChangeEvent(FlowChangeKind.PUT, origin, raw_batch)
 
@@ -356,8 +361,11 @@ class FlowTables:
             changes.append(event._replace(superseded_times=updated_ms[is_live].astype(">u8").tobytes()))
         store.mark_superseded(rows, updated_ms)
 
-    def _add_tombstones(self, origin: str, store: RowStore, rows: I64, ended_ms: U64 | None = None) -> None:
-        if self.entry.change_index is None:
+    def _add_tombstones(
+        self, origin: str, store: RowStore, rows: I64, ended_ms: U64 | None = None, *, is_deletion: bool = False
+    ) -> None:
+        # Without links, only a delayed write reads tombstones, and an expiry must not prevent that write.
+        if self.entry.change_index is None and not (is_deletion and self.always_keeps_tombstones):
             return
         if not self.causal_links:
             self.tombstones.add_rows(origin, store, rows, self.entry)
@@ -406,7 +414,7 @@ class FlowTables:
             ended_ms = ended_ms[is_live] if ended_ms is not None and self.causal_links else None
             shared = self._uncount_duplicates(store, live_rows)
             if kind is FlowChangeKind.DELETE:
-                self._add_tombstones(origin, store, live_rows, ended_ms)
+                self._add_tombstones(origin, store, live_rows, ended_ms, is_deletion=True)
             elif shared.size and self.causal_links:
                 self._add_tombstones(origin, store, shared)  # a lagging datacenter still has the expired records
             needs_timestamps = kind is not FlowChangeKind.EXPIRE or bool(self.links.imports)
@@ -559,7 +567,7 @@ class FlowTables:
     ) -> RowRange | None:
         """Returns the next row range to scan from a cursor, or None if no rows remain. Tables are scanned in order of
         origin name, and a table deleted since the last chunk is skipped."""
-        origin, key_bytes, row = _decode_cursor(cursor)
+        origin, key_bytes, row = decode_cursor(cursor)
         for name in sorted(self.tables):
             if name < origin or (only_origin and name != only_origin) or name in excluded_origins:
                 continue
@@ -582,7 +590,7 @@ def encode_cursor_after(rows: RowRange) -> bytes:
     return _CURSOR.pack(_CURSOR_VERSION, rows.key_bytes, rows.stop) + rows.origin.encode()
 
 
-def _decode_cursor(cursor: bytes) -> tuple[str, int, int]:
+def decode_cursor(cursor: bytes) -> tuple[str, int, int]:
     """Decodes a cursor into (origin, key length, row)."""
     if not cursor:
         return "", 0, 0

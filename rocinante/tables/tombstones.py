@@ -6,7 +6,8 @@ create a *tombstone*: the key, the record's update time and the log index of the
 tombstones for one origin and key length form a *tombstone log*.
 
 From cluster version 5 onward, the tombstone of a deleted flow stores the deletion timestamp, which is also used to
-order writes (`state/flow_causal_order.py`).
+order writes (`state/flow_causal_order.py`). From cluster version 9, a cluster without links keeps those too, so that a
+delayed write does not recreate a released flow (`state/flow_decisions.py`).
 
 The number of tombstones is limited to a fraction of the number of flows, and the oldest are discarded first. A
 datacenter that needs discarded tombstones gets a full sync, which is no more expensive at that point."""
@@ -208,7 +209,7 @@ class Tombstones:
         records = np.empty(len(keys), _get_record_dtype(keys.dtype.itemsize))
         records["key"] = keys
         records["updated_ms"] = times
-        records["changed"] = entry.change_index
+        records["changed"] = entry.change_index or 0
         log.newest_ms = max(log.newest_ms, int(records["updated_ms"].max(initial=0)))
         if not log.chunks or len(log.chunks[-1].records) >= constants.TOMBSTONE_CHUNK_BYTES:
             log.chunks.append(_TombstoneChunk(entry.index))
@@ -222,6 +223,10 @@ class Tombstones:
             log.discarded_chunks += 1
             log.count -= len(oldest.records) // records.itemsize
             log.since = oldest.last
+
+    def list_logs(self) -> list[TombstoneLogId]:
+        """Returns the logs that have tombstones of flows, in a fixed order."""
+        return sorted(name for name in self._logs if name[0] != _EXPIRY_NOTES)
 
     def has_origin(self, origin: str) -> bool:
         return any(name[0] == origin for name in self._logs)

@@ -39,6 +39,7 @@ from rocinante.tables.replication_history import EpochPosition, ReplicaInfo
 
 SHARED_PREFIX: Final = "shared/"
 _SESSION: Final = 77
+_TTL_LEASE: Final = 0x7FF << 52
 _PEERS: Final = {"east": 1001, "west": 1002, "retired": 1003}
 """The incarnations of the datacenters that exist only in these entries."""
 _TABLE: Final = StickTable("scripted", KeyType.IPV4, 4, 0, (Column(TYPES[0]),))
@@ -105,6 +106,7 @@ class LogScript:
         self._recover_flows()
         self._write_keys()
         self._delete_many_shared_keys()
+        self._list_unused_lease()
         self._expire_leases()
         self._exceed_stick_table_limit()
         self._clear_stick_entries()
@@ -221,6 +223,12 @@ class LogScript:
         self._advance_uptime(1_800, [expired, renewed])
         self._import_key("east", f"{self._local}/rewritten", self._now_ms - 900)
 
+    def _list_unused_lease(self) -> None:
+        """Covers `revokes_unused_leases`."""
+        request = pb.LeaseGrantRequest(ID=_TTL_LEASE, TTL=10**8)
+        self._add(CommandKind.LEASE_GRANT, leases.encode_lease_grant(self._now_ms, request.SerializeToString()))
+        self._advance_uptime(1, [_TTL_LEASE])
+
     def _advance_uptime(self, elapsed_ms: int, expired: list[int]) -> None:
         index, term = self._state.position
         proposal = leases.UptimeProposal(term, index + len(self.entries), self._state.uptime_ms + elapsed_ms)
@@ -235,7 +243,7 @@ class LogScript:
         self._add_internal(CommandKind.STICK_EXPIRE, map(sticks.encode_stick_expire, expiries))
 
     def _clear_stick_entries(self) -> None:
-        """Covers `future_stamped_clears` and `spares_new_stick_entries`."""
+        """Covers `future_stamped_clears`, `spares_new_stick_entries` and `implied_stick_clears`."""
 
         def put(source: str, numbers: Iterable[int], server_id: int, seen: int = 0) -> None:
             batch = _make_stick_batch(numbers, server_id)
@@ -258,6 +266,9 @@ class LogScript:
         self._import("east", _make_stick_change("", _make_stick_batch([2, 9], 4), (self._now_ms + 50) * 1000))
         put("spared", range(2), 5)
         self._import("east", _make_stick_change("spared", b"", next_clear_stamp(self._now_ms - 10_000, 0)))
+        put("implied", [0], 5)
+        reissued_stamp = next_clear_stamp(self._now_ms - 10_000, 0) + 1
+        self._import("east", _make_stick_change("implied", _make_stick_batch([0], 6), reissued_stamp))
 
     def _write_flows_of_other_datacenters(self) -> None:
         """Covers `causal_links` and `neutral_renewals`."""
@@ -337,7 +348,7 @@ class LogScript:
             self._set_link("west", action)
 
     def _recover_flows(self) -> None:
-        """Merges a replica that shows that the local log was rolled back."""
+        """Merges a replica that shows that the local log was rolled back. Covers `neutral_recovery_tables`."""
         self._add(CommandKind.LINK_EPOCH, links.encode_incarnation(2000))
         self._put_flows([80, 81], self._now_ms)
         epoch = self._state.links.history.current or 2000
@@ -345,13 +356,16 @@ class LogScript:
         self._add(CommandKind.LINK_REWIND, recovery.encode_link_rewind(3000, replica))
         self._add(CommandKind.LINK_EPOCH, links.encode_incarnation(2001))
         copy = f"{self._local}@east"
-        self._import(copy, _make_flow_puts([81, 82], self._now_ms + 1), replica=replica)
+        shortened = b"".join(_make_flow_puts([83], self._now_ms + 1, self._now_ms + ms) for ms in (90_000, 60_000))
+        self._import(copy, _make_flow_puts([81, 82], self._now_ms + 1) + shortened, replica=replica)
         for step, rows in zip(
             recovery.FlowRecoveryStep, (_select_rows(self._local), _select_rows(copy), None), strict=True
         ):
             self._add(CommandKind.LINK_RECOVER, recovery.encode_link_recover(step, self._local, copy, 0, rows))
+        self._import("east", _make_flow_puts([83], self._now_ms))
 
     def _administer(self) -> None:
+        """Covers `lossless_time_steps`."""
         role = encode_auth_request(pb.AuthRoleAddRequest(name="scripted"))
         self._add(CommandKind.AUTH, role)
         self._add(*wrap_with_auth_revision(1, CommandKind.KV_PUT, pb.PutRequest(key=b"user").SerializeToString()))
@@ -359,5 +373,6 @@ class LogScript:
             self._add(CommandKind.ETCD_ALARM, encode_alarm_change(1, pb.NOSPACE, activate=activate))
         self._add(CommandKind.CLOCK_SET, TimeCorrection(0, self._now_ms, self._now_ms - 2_000).encode())
         self._add(*wrap_in_clock_fence(1, CommandKind.CLOCK, (self._now_ms - 1_000).to_bytes(8)))
+        self._add(CommandKind.CLOCK_SET, TimeCorrection(1, self._now_ms - 1_000, self._now_ms + 1_000).encode())
         for kind in (CommandKind.SESSION_OPEN, CommandKind.SESSION_CLOSE):
             self._add_internal(kind, [b""], _SESSION + 1)

@@ -12,12 +12,12 @@ import pytest
 
 from rocinante import __version__
 from rocinante.client import Client, FlowSelection
-from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, OLDEST_SERVED_VERSION
+from rocinante.state.cluster_versions import OLDEST_SERVED_VERSION
 from tests.compatibility.released import PREVIOUS_RELEASE, extract_release
 from tests.integration.agents.haproxy.processes import ADDRESS, STICKY_CONFIG, LoadBalancer, create_backend_servers
 from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster
-from tests.support.node_versions import restart_with_version, select_version
+from tests.support.node_versions import finalize_upgrade, restart_with_version, select_version
 from tests.support.ports import free_port
 from tests.support.tools import ROOT, requires
 from tests.unit.agents.sniffer.packets import ethernet_frame, write_pcap
@@ -47,7 +47,7 @@ def start_old_cluster(stack: ExitStack, directory: Path, nodes: int) -> Cluster:
 def upgrade_node(cluster: Cluster, number: int) -> None:
     restart_with_version(cluster, number, None)
     if number == len(cluster.nodes):
-        cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
+        finalize_upgrade(cluster)
 
 
 def test_old_and_new_affinities_and_mirrors_work_through_rolling_upgrade(tmp_path: Path) -> None:

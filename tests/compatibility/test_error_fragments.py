@@ -56,8 +56,10 @@ FRAGMENTS = {
     "STARTING": "starting",
     "GRPC_DISABLED": "gRPC is switched off",
     "REMOVED": "removed from the cluster",
-    "PEER_REJECTS": "it rejects this node",
-    "DIFFERENT_DATA": "the two nodes have the data of different clusters",
+    "NODE_STARTING": "starting: replaying the log",
+    "NODE_STOPPING": "the node is stopping",
+    "NODE_DISABLED": "gRPC is switched off",
+    "NODE_REMOVED": "the node was removed from the cluster",
     "ALARM_OVER": "over: ",
 }
 
@@ -145,8 +147,10 @@ def test_error_message_substring_constants_are_unchanged() -> None:
 def test_alarm_prefixes_are_unchanged() -> None:
     assert set(Alarm) == set(ALARM_KINDS)
     for prefix, kind in ALARM_KINDS.items():
-        assert Alarm.from_message(f"{prefix}: details") == prefix
-        assert alert_from_alarm("node1", f"{prefix}: details").kind == kind
+        message = Alarm(prefix).describe(": details")
+        assert message == f"{prefix}: details"
+        assert alert_from_alarm("node1", message).kind == kind
+        assert alert_from_alarm("node1", str(message)).kind == "alarm", "the text alone decides nothing"
 
 
 def test_etcd_errors_are_unchanged() -> None:

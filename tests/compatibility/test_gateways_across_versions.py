@@ -1,6 +1,7 @@
 """Runs a gateway of the previous release beside a current one in the gateway simulation."""
 
 import importlib
+import inspect
 import sys
 from unittest import mock
 
@@ -46,7 +47,12 @@ def old_gateway_class():
         agents.__path__ = [str(path / "agents")]
         module = importlib.import_module("rocinante.agents.conntrack.gateway")
     assert module.__file__.startswith(str(path))
-    return lambda scope, install, **options: module.Gateway(scope, module.InstallMode(install), **options)
+
+    def create_gateway(scope, install, **options):
+        known = options.keys() & inspect.signature(module.Gateway).parameters.keys()
+        return module.Gateway(scope, module.InstallMode(install), **{name: options[name] for name in known})
+
+    return create_gateway
 
 
 class MixedPair:
@@ -121,4 +127,5 @@ def test_active_gateways_stop_rewriting_and_let_an_idle_flow_expire(old_gateway_
     assert pair.writes == writes
     pair.kernels[first].delete([TCP])
     pair.run(90)
-    assert pair.find_backends(1 - first, TCP, TCP_V6, UDP) == [TCP_V6.reply_source]
+    restored = [BACKEND] * (first == NEW)  # only the previous release takes a deleted entry for a cut
+    assert pair.find_backends(1 - first, TCP, TCP_V6, UDP) == [*restored, TCP_V6.reply_source]

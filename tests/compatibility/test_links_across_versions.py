@@ -25,7 +25,7 @@ from tests.integration.links.sites import (
 )
 from tests.support.datacenters import Datacenters
 from tests.support.link_data import WEB_TABLE, make_flow, make_stick_entry, read_shared_keys, read_stick_table
-from tests.support.node_versions import select_version
+from tests.support.node_versions import finalize_upgrade, select_version
 
 pytestmark = pytest.mark.slow
 
@@ -136,7 +136,7 @@ def test_upgraded_site_keeps_flows_and_resumes_links(sites: Datacenters) -> None
     del flows[1_000]
     select_version(sites[OLD], 1, None)
     start_cluster(sites[OLD])
-    sites[OLD].wait_cluster_version(LATEST_CLUSTER_VERSION.number)
+    finalize_upgrade(sites[OLD])
     wait_link(sites, NEW, OLD, version=__version__)
     wait_equal(lambda: sites.links(NEW)[OLD]["verificationsTotal"] > 0, True, "the upgraded site is verified")
     assert_replicating(sites, flows | {1: 2})

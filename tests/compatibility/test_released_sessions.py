@@ -15,11 +15,11 @@ from rocinante.agents.services.saved_state import StateDatabase
 from rocinante.client import Client
 from rocinante.config import load_config
 from rocinante.server.node.bootstrap import load_node_storage
-from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.compatibility.record import RELEASES
 from tests.integration.agents.affinity.harness import Agent, Site
 from tests.integration.node.helpers import FAST_TIMERS, run_cli
 from tests.support.cluster import Cluster
+from tests.support.node_versions import finalize_upgrade
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.slow
@@ -74,7 +74,7 @@ def test_node_keeps_sessions_and_drain(files: Path, cluster: Cluster, site: Site
     result = run_cli("snapshot", "restore", str(backup), *options, "--lineage", "restored")
     assert result.returncode == 0, result.stderr
     cluster.start()
-    cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
+    finalize_upgrade(cluster)
     agent = start_agent(site, cluster, files)
     agent.wait_status(ready=True)
     with Client(cluster.endpoints()) as client:

@@ -24,12 +24,18 @@ from rocinante.state.machine import StateMachine
 from tests.compatibility.record import RELEASES, compute_backup_digest, record_linked_files
 from tests.integration.node.helpers import FAST_TIMERS
 from tests.support.cluster import Cluster
+from tests.support.node_versions import finalize_upgrade
 from tests.support.ports import refused_endpoint
 
 pytestmark = pytest.mark.slow
 
-RECORDED: Final = sorted(path.parent.name for path in RELEASES.glob("*/linked.tar.xz"))
-FLAGS: Final = [name for name in ClusterVersion._fields if name != "number"]
+RECORDED: Final = sorted(
+    (path.parent.name for path in RELEASES.glob("*/linked.tar.xz")), key=lambda name: [*map(int, name.split("."))]
+)
+FLAGS: Final = [
+    name for name in ClusterVersion._fields if name not in ("number", "relayed_clocks", "universal_tombstones")
+]
+"""The first exception admits a field that no earlier release has written. The second concerns no linked node."""
 
 
 class Sample(NamedTuple):
@@ -96,7 +102,7 @@ def test_sample_detects_new_rule_in_earlier_version(samples: Samples, flag: str)
     earlier = [
         nodes["dc1"] for nodes in samples.values() if getattr(nodes["dc1"].saved.cluster_version, flag) != new_value
     ]
-    sample = max(earlier, key=lambda sample: sample.saved.cluster_version.number)
+    sample = earlier[-1]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ClusterVersion, flag, new_value)
         with open_stopped_node(sample.directory / "node", lambda *_: None) as node:
@@ -127,7 +133,7 @@ def test_node_serves_recorded_data(samples: Samples, release: str, tmp_path: Pat
     with Cluster(tmp_path, 1) as cluster, refused_endpoint() as peer:
         adopt_sample(cluster, sample, peer)
         cluster.start()
-        cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
+        finalize_upgrade(cluster)
         request = rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0")
         keys = cluster.call(1, "/etcdserverpb.KV/Range", request, rpc_pb2.RangeResponse).kvs
         assert [item for item in keys if not item.lease] == [item for item in contents["keys"] if not item.lease]

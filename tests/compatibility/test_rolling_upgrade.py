@@ -6,14 +6,14 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.pb.etcd import rpc_pb2 as pb
-from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, OLDEST_SERVED_VERSION
+from rocinante.state.cluster_versions import OLDEST_SERVED_VERSION
 from rocinante.stick_tables import KeyType, StickTable
 from rocinante.stick_tables.batch import StickEntry
 from tests.compatibility.released import PREVIOUS_RELEASE, extract_release
 from tests.integration.node.helpers import FAST_TIMERS, ConcurrentWriters
 from tests.support.cluster import Cluster
 from tests.support.link_data import make_flow
-from tests.support.node_versions import restart_with_version, select_version
+from tests.support.node_versions import finalize_upgrade, restart_with_version, select_version
 
 pytestmark = pytest.mark.slow
 
@@ -58,6 +58,6 @@ def test_rolling_upgrade_with_rollback_keeps_data(tmp_path: Path) -> None:
                         assert client.flows.count().flows == written
                         assert len(list(client.sticks.list("web"))) == written
         writers.check()  # also checks that the states are equal
-        cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)
+        finalize_upgrade(cluster)
         cluster.wait_until(lambda: list_lease_ids(cluster, 1) == {LONG_LEASE_ID}, "the short leases expire")
         cluster.wait_equal_digests()

@@ -26,7 +26,7 @@ SEED_S_MAX: Final = 60
 """Time limits in CPU seconds, so they do not depend on host load. Exceeding one is treated as a hang, which counts as a
 detection."""
 _PYTEST_OPTIONS: Final = (
-    *("-q", "-x", "--assert=plain", "-p", "no:cacheprovider", "-p", "no:anyio"),
+    *("-q", "-x", "--assert=plain", "-p", "no:cacheprovider", "-p", "no:anyio", "-m", ""),
     *("-p", "no:unraisableexception", "-p", "no:threadexception"),
 )
 """pytest options that disable the plugins a single test does not need. They would take half of the run time."""

@@ -18,6 +18,12 @@ _HISTORY_TESTS: Final = "tests/unit/client/affinity/test_response_history.py"
 LINK_DECISIONS: Final = (
     rule_mutant(
         "W1",
+        "a cluster without links keeps no tombstones",
+        ("tables/flows.py", " and not (is_deletion and self.always_keeps_tombstones)", ""),
+        test="tests/unit/state/test_flow_decisions.py::test_cluster_without_links_skips_a_delayed_write_after_a_release",
+    ),
+    rule_mutant(
+        "W1",
         "a delayed write replaces a later record",
         (_UPDATE, "latest_ms = times_ms(live[2])[1] if", "latest_ms = 0 if"),
         test=f"{_WRITE_TESTS}::test_delayed_write_loses_to_later_decision",

@@ -15,6 +15,7 @@ _HISTORY: Final = "tables/replication_history.py"
 _TOMBSTONES: Final = "tables/tombstones.py"
 _ADMIN: Final = "server/datacenter_links/admin.py"
 _REPLICA_TESTS: Final = "tests/integration/links/test_replica_rules.py"
+_SITUATIONS: Final = "tests/sim/failover/test_situations.py"
 _RULE_TESTS: Final = "tests/unit/state/test_link_rules.py"
 _RECOVERY_TESTS: Final = "tests/unit/state/test_link_recovery.py"
 
@@ -144,8 +145,26 @@ CONFLICT_RULES: Final = (
     rule_mutant(
         "F2",
         "timestamps follow a faulty clock",
-        (_LINKS, " if other.skew_ms <= SKEW_MS_MAX", ""),
+        (_LINKS, " if skew_ms <= SKEW_MS_MAX", ""),
         test=f"{_RULE_TESTS}::test_timestamps_follow_fastest_plausible_clock",
+    ),
+    rule_mutant(
+        "F2",
+        "a wiped datacenter ignores the clock that its neighbor has measured",
+        (_LINKS, "link.skew_ms + link.lead_ms", "link.skew_ms"),
+        test=f"{_SITUATIONS}::test_clear_of_a_wiped_datacenter_with_a_slow_clock_holds",
+    ),
+    rule_mutant(
+        "P5",
+        "a sync omits the tombstones of third datacenters",
+        (_EXPORT, " or has_other_tombstones else", " else"),
+        test=f"{_SITUATIONS}::test_confirmed_deletion_of_a_third_datacenters_flow_is_not_visible",
+    ),
+    rule_mutant(
+        "R6",
+        "a shortened deadline in a fetched replica ends a live flow",
+        (_FLOWS, "self.neutral_recovery_tables and is_recovery_origin(origin)", "False"),
+        test=f"{_RECOVERY_TESTS}::test_shortened_deadline_in_fetched_replica_does_not_end_live_flow",
     ),
     rule_mutant(
         "F3",
@@ -180,7 +199,11 @@ CONFLICT_RULES: Final = (
     rule_mutant(
         "F3",
         "a wiped datacenter does not date its deletions",
-        ("server/api/handlers/flows.py", " or node.state.links.tracks_changes)", ")"),
+        (
+            "server/api/handlers/flows.py",
+            "bool(state.cluster_version.universal_tombstones or state.imports or state.links.tracks_changes)",
+            "bool(state.imports)",
+        ),
         test="tests/integration/links/test_shared_data.py::test_deletion_before_first_import_ends_earlier_remote_write",
     ),
     rule_mutant(
@@ -204,13 +227,13 @@ CONFLICT_RULES: Final = (
     rule_mutant(
         "F4",
         "a sync omits superseded records",
-        (_EXPORT, "if tables.count_superseded() else", "if False else"),
+        (_EXPORT, "if tables.count_superseded() or has_other_tombstones else", "if False else"),
         test=f"{_RULE_TESTS}::test_deletion_of_imported_flow_reaches_its_origin",
     ),
     rule_mutant(
         "F4",
         "a record's end overtakes its successor",
-        (_EXPORT, "contains_keys(others, keys)", "contains_keys([], keys)"),
+        ("state/datacenter_links/ended_flows.py", "_encode_absent_flows(others, ", "_encode_absent_flows([], "),
         test=f"{_RULE_TESTS}::test_end_of_record_is_withheld_while_third_origin_has_successor",
     ),
     rule_mutant(

@@ -274,6 +274,12 @@ LINK_KEYS: Final = (
     ),
     rule_mutant(
         "T3",
+        "a reissued entry that precedes its clear replaces a later entry",
+        (STORE, "if not self.cluster_version().implied_stick_clears:", "if True:"),
+        test="tests/sim/failover/test_situations.py::test_older_stick_entry_replaces_no_later_one_after_a_clear",
+    ),
+    rule_mutant(
+        "T3",
         "refreshed entries count as new",
         (STORE, "keys = keys[is_new]", "pass"),
         test=f"{STICK_RULES}::test_clear_spares_later_new_entries_only",

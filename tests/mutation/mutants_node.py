@@ -45,7 +45,6 @@ RECOVERY: Final = (
         "a wiped node votes immediately under its old ID",
         "reference: a wiped node votes again",
         ("server/node/consensus/recovery.py", "        self.active = active\n", "        self.active = False\n"),
-        ("server/node/consensus/recovery.py", "        if active:\n            self._check_recovery_complete()\n", ""),
         script="tests/unit/server/node/test_recovery.py::test_wiped_node_neither_votes_nor_campaigns",
     ),
     mutant(

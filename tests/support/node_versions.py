@@ -2,14 +2,17 @@
 
 import re
 import shutil
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
+from rocinante.client import Client
+from rocinante.errors import FailedPrecondition
+from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, OLDEST_SERVED_VERSION
 from tests.support.cluster import Cluster
 from tests.support.tools import ROOT
 
-NEXT_CLUSTER_VERSION: Final = LATEST_CLUSTER_VERSION.number + 1
+NEXT_CLUSTER_VERSION: Final = OLDEST_SERVED_VERSION.number + 1
 
 
 def add_cluster_version(package: Path) -> None:
@@ -24,11 +27,17 @@ def add_cluster_version(package: Path) -> None:
         _replace_line(package / "version.py", f"{name}: Final = .*", r"\g<0> + 1")
 
 
+def raise_cluster_version(package: Path) -> None:
+    """Gives a copy of the package a newer cluster version than the previous release, unless it has one."""
+    if LATEST_CLUSTER_VERSION.number < NEXT_CLUSTER_VERSION:
+        add_cluster_version(package)
+
+
 def create_next_release(source_dir: Path) -> Path:
-    """Copies the package into `source_dir`, which it returns, and adds a cluster version. `POST /v1/admin/time` stands
+    """Copies the package into `source_dir`, which it returns, and raises its version. `POST /v1/admin/time` stands
     for that version's new feature."""
     package = shutil.copytree(ROOT / "rocinante", source_dir / "rocinante")  # includes the compiled bytecode
-    add_cluster_version(package)
+    raise_cluster_version(package)
     _replace_line(
         package / "state/cluster_versions.py", r"(    CommandKind.CLOCK_SET): \d+", rf"\1: {NEXT_CLUSTER_VERSION}"
     )
@@ -60,3 +69,16 @@ def restart_with_version(cluster: Cluster, number: int, source_dir: Path | None)
     assert cluster.stop(number) == 0
     select_version(cluster, number, source_dir)
     cluster.start(number)
+
+
+def finalize_upgrade(cluster: Cluster) -> None:
+    """Raises the cluster version to the latest, as soon as the leader knows that all nodes support it."""
+
+    def finalize() -> bool:
+        with Client(cluster.endpoints()) as client, suppress(FailedPrecondition):
+            client.cluster.finalize_upgrade()
+            return True
+        return False
+
+    cluster.wait_until(finalize, "the upgrade is finalized")
+    cluster.wait_cluster_version(LATEST_CLUSTER_VERSION.number)

@@ -187,7 +187,7 @@ class ServiceStatus(_message.Message):
     def __init__(self, name: _Optional[str] = ..., balancers: _Optional[int] = ..., unconfirmed: _Optional[_Iterable[str]] = ..., backends: _Optional[_Iterable[_Union[BackendStatus, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., excluded: _Optional[_Iterable[str]] = ..., return_addresses: _Optional[_Iterable[str]] = ..., absent: _Optional[_Iterable[str]] = ..., shared_return_addresses: _Optional[_Iterable[str]] = ..., retired_return_addresses: _Optional[_Iterable[str]] = ..., allows_return_prefixes: _Optional[bool] = ...) -> None: ...
 
 class BackendStatus(_message.Message):
-    __slots__ = ("address", "state", "reason", "changed_by", "changed_ms", "draining_in_file", "datacenters", "health", "observers", "failing", "failures", "sessions", "session_history", "waiting_for", "safe_to_stop", "is_flapping", "holds_sessions", "connections", "remaining", "earliest_end_ms", "gets_new_sessions", "drains_itself", "owner", "deadline_ms", "cut_sessions", "cut_connections", "deadline_ends_wait", "deadline_warning", "idle_ms", "idle_connections")
+    __slots__ = ("address", "state", "reason", "changed_by", "changed_ms", "draining_in_file", "datacenters", "health", "observers", "failing", "failures", "sessions", "session_history", "waiting_for", "safe_to_stop", "is_flapping", "holds_sessions", "connections", "remaining", "earliest_end_ms", "gets_new_sessions", "drains_itself", "owner", "deadline_ms", "cut_sessions", "cut_connections", "deadline_ends_wait", "deadline_warning", "idle_ms", "idle_connections", "waiting_codes")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
@@ -218,6 +218,7 @@ class BackendStatus(_message.Message):
     DEADLINE_WARNING_FIELD_NUMBER: _ClassVar[int]
     IDLE_MS_FIELD_NUMBER: _ClassVar[int]
     IDLE_CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
+    WAITING_CODES_FIELD_NUMBER: _ClassVar[int]
     address: str
     state: str
     reason: str
@@ -248,7 +249,8 @@ class BackendStatus(_message.Message):
     deadline_warning: str
     idle_ms: int
     idle_connections: int
-    def __init__(self, address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., draining_in_file: _Optional[bool] = ..., datacenters: _Optional[_Iterable[str]] = ..., health: _Optional[str] = ..., observers: _Optional[int] = ..., failing: _Optional[int] = ..., failures: _Optional[_Iterable[_Union[BackendFailure, _Mapping]]] = ..., sessions: _Optional[int] = ..., session_history: _Optional[_Iterable[int]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., safe_to_stop: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., holds_sessions: _Optional[bool] = ..., connections: _Optional[int] = ..., remaining: _Optional[_Iterable[_Union[BackendUsage, _Mapping]]] = ..., earliest_end_ms: _Optional[int] = ..., gets_new_sessions: _Optional[bool] = ..., drains_itself: _Optional[bool] = ..., owner: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., cut_sessions: _Optional[int] = ..., cut_connections: _Optional[int] = ..., deadline_ends_wait: _Optional[bool] = ..., deadline_warning: _Optional[str] = ..., idle_ms: _Optional[int] = ..., idle_connections: _Optional[int] = ...) -> None: ...
+    waiting_codes: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, address: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., changed_by: _Optional[str] = ..., changed_ms: _Optional[int] = ..., draining_in_file: _Optional[bool] = ..., datacenters: _Optional[_Iterable[str]] = ..., health: _Optional[str] = ..., observers: _Optional[int] = ..., failing: _Optional[int] = ..., failures: _Optional[_Iterable[_Union[BackendFailure, _Mapping]]] = ..., sessions: _Optional[int] = ..., session_history: _Optional[_Iterable[int]] = ..., waiting_for: _Optional[_Iterable[str]] = ..., safe_to_stop: _Optional[bool] = ..., is_flapping: _Optional[bool] = ..., holds_sessions: _Optional[bool] = ..., connections: _Optional[int] = ..., remaining: _Optional[_Iterable[_Union[BackendUsage, _Mapping]]] = ..., earliest_end_ms: _Optional[int] = ..., gets_new_sessions: _Optional[bool] = ..., drains_itself: _Optional[bool] = ..., owner: _Optional[str] = ..., deadline_ms: _Optional[int] = ..., cut_sessions: _Optional[int] = ..., cut_connections: _Optional[int] = ..., deadline_ends_wait: _Optional[bool] = ..., deadline_warning: _Optional[str] = ..., idle_ms: _Optional[int] = ..., idle_connections: _Optional[int] = ..., waiting_codes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class BackendUsage(_message.Message):
     __slots__ = ("place", "sessions", "connections", "owners")

@@ -46,7 +46,7 @@ class PeerStatus(_message.Message):
     def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., endpoint: _Optional[str] = ..., state: _Optional[str] = ..., match: _Optional[int] = ..., lag: _Optional[int] = ..., connected: _Optional[bool] = ..., heard_ms: _Optional[int] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., commit: _Optional[int] = ..., applied: _Optional[int] = ..., version: _Optional[str] = ..., rest: _Optional[int] = ..., learner: _Optional[bool] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("id", "name", "endpoint", "role", "term", "leader", "leader_endpoint", "commit", "applied", "last_index", "first_index", "revision", "keys", "flows", "storage", "version", "protocol_version", "cluster", "datacenter", "cluster_id", "peers", "grpc_enabled", "not_ready_reason", "uptime_ms", "alarms", "lineage", "rules", "headline", "figures", "now_ms", "upgrade_held", "upgrade_pending", "upgrade_holders", "backends_denied", "open_access")
+    __slots__ = ("id", "name", "endpoint", "role", "term", "leader", "leader_endpoint", "commit", "applied", "last_index", "first_index", "revision", "keys", "flows", "storage", "version", "protocol_version", "cluster", "datacenter", "cluster_id", "peers", "grpc_enabled", "not_ready_reason", "uptime_ms", "alarms", "lineage", "rules", "headline", "figures", "now_ms", "upgrade_held", "upgrade_pending", "upgrade_holders", "backends_denied", "open_access", "not_ready_code", "alarm_codes", "history")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
@@ -82,6 +82,9 @@ class StatusResponse(_message.Message):
     UPGRADE_HOLDERS_FIELD_NUMBER: _ClassVar[int]
     BACKENDS_DENIED_FIELD_NUMBER: _ClassVar[int]
     OPEN_ACCESS_FIELD_NUMBER: _ClassVar[int]
+    NOT_READY_CODE_FIELD_NUMBER: _ClassVar[int]
+    ALARM_CODES_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
     id: int
     name: str
     endpoint: str
@@ -117,7 +120,10 @@ class StatusResponse(_message.Message):
     upgrade_holders: _containers.RepeatedScalarFieldContainer[str]
     backends_denied: bool
     open_access: bool
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., endpoint: _Optional[str] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[int] = ..., leader_endpoint: _Optional[str] = ..., commit: _Optional[int] = ..., applied: _Optional[int] = ..., last_index: _Optional[int] = ..., first_index: _Optional[int] = ..., revision: _Optional[int] = ..., keys: _Optional[int] = ..., flows: _Optional[int] = ..., storage: _Optional[str] = ..., version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., cluster: _Optional[str] = ..., datacenter: _Optional[str] = ..., cluster_id: _Optional[int] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., grpc_enabled: _Optional[bool] = ..., not_ready_reason: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., alarms: _Optional[_Iterable[str]] = ..., lineage: _Optional[str] = ..., rules: _Optional[int] = ..., headline: _Optional[_Union[_monitoring_pb2.Headline, _Mapping]] = ..., figures: _Optional[_Iterable[_Union[_monitoring_pb2.NodeFigures, _Mapping]]] = ..., now_ms: _Optional[int] = ..., upgrade_held: _Optional[bool] = ..., upgrade_pending: _Optional[bool] = ..., upgrade_holders: _Optional[_Iterable[str]] = ..., backends_denied: _Optional[bool] = ..., open_access: _Optional[bool] = ...) -> None: ...
+    not_ready_code: str
+    alarm_codes: _containers.RepeatedScalarFieldContainer[str]
+    history: int
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., endpoint: _Optional[str] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[int] = ..., leader_endpoint: _Optional[str] = ..., commit: _Optional[int] = ..., applied: _Optional[int] = ..., last_index: _Optional[int] = ..., first_index: _Optional[int] = ..., revision: _Optional[int] = ..., keys: _Optional[int] = ..., flows: _Optional[int] = ..., storage: _Optional[str] = ..., version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., cluster: _Optional[str] = ..., datacenter: _Optional[str] = ..., cluster_id: _Optional[int] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., grpc_enabled: _Optional[bool] = ..., not_ready_reason: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., alarms: _Optional[_Iterable[str]] = ..., lineage: _Optional[str] = ..., rules: _Optional[int] = ..., headline: _Optional[_Union[_monitoring_pb2.Headline, _Mapping]] = ..., figures: _Optional[_Iterable[_Union[_monitoring_pb2.NodeFigures, _Mapping]]] = ..., now_ms: _Optional[int] = ..., upgrade_held: _Optional[bool] = ..., upgrade_pending: _Optional[bool] = ..., upgrade_holders: _Optional[_Iterable[str]] = ..., backends_denied: _Optional[bool] = ..., open_access: _Optional[bool] = ..., not_ready_code: _Optional[str] = ..., alarm_codes: _Optional[_Iterable[str]] = ..., history: _Optional[int] = ...) -> None: ...
 
 class Member(_message.Message):
     __slots__ = ("id", "name", "address", "port", "rest", "learner", "leader")

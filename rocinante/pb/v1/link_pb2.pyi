@@ -142,7 +142,7 @@ class PullRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., datacenter: _Optional[str] = ..., origin: _Optional[str] = ..., link_version: _Optional[int] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., incarnation: _Optional[int] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ..., copy: _Optional[_Union[LinkCopy, _Mapping]] = ..., origin_ms: _Optional[int] = ..., sent_ms: _Optional[int] = ..., verify: _Optional[bool] = ..., verify_slice: _Optional[_Union[LinkSlice, _Mapping]] = ..., key_leases: _Optional[bool] = ..., expiries: _Optional[bool] = ..., source: _Optional[str] = ...) -> None: ...
 
 class PullResponse(_message.Message):
-    __slots__ = ("mode", "place", "now_ms", "changes", "records", "head", "since_ms", "version", "prefixes", "leads", "step", "copy", "history", "echo_ms", "clock_ms", "relay_lag_ms", "reverse_state", "checkpoint_ms", "digest", "relay_incomplete", "source", "unlisted", "recovered", "sync_position")
+    __slots__ = ("mode", "place", "now_ms", "changes", "records", "head", "since_ms", "version", "prefixes", "leads", "step", "copy", "history", "echo_ms", "clock_ms", "relay_lag_ms", "reverse_state", "checkpoint_ms", "digest", "relay_incomplete", "source", "unlisted", "recovered", "sync_position", "lead_ms")
     class Mode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         LIVE: _ClassVar[PullResponse.Mode]
@@ -177,6 +177,7 @@ class PullResponse(_message.Message):
     UNLISTED_FIELD_NUMBER: _ClassVar[int]
     RECOVERED_FIELD_NUMBER: _ClassVar[int]
     SYNC_POSITION_FIELD_NUMBER: _ClassVar[int]
+    LEAD_MS_FIELD_NUMBER: _ClassVar[int]
     mode: PullResponse.Mode
     place: LinkPlace
     now_ms: int
@@ -201,7 +202,8 @@ class PullResponse(_message.Message):
     unlisted: bool
     recovered: bool
     sync_position: LinkEpoch
-    def __init__(self, mode: _Optional[_Union[PullResponse.Mode, str]] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., now_ms: _Optional[int] = ..., changes: _Optional[bytes] = ..., records: _Optional[int] = ..., head: _Optional[int] = ..., since_ms: _Optional[int] = ..., version: _Optional[str] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., leads: _Optional[bool] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ..., copy: _Optional[_Union[LinkCopy, _Mapping]] = ..., history: _Optional[_Iterable[_Union[LinkEpoch, _Mapping]]] = ..., echo_ms: _Optional[int] = ..., clock_ms: _Optional[int] = ..., relay_lag_ms: _Optional[int] = ..., reverse_state: _Optional[str] = ..., checkpoint_ms: _Optional[int] = ..., digest: _Optional[_Union[LinkDigest, _Mapping]] = ..., relay_incomplete: _Optional[bool] = ..., source: _Optional[str] = ..., unlisted: _Optional[bool] = ..., recovered: _Optional[bool] = ..., sync_position: _Optional[_Union[LinkEpoch, _Mapping]] = ...) -> None: ...
+    lead_ms: int
+    def __init__(self, mode: _Optional[_Union[PullResponse.Mode, str]] = ..., place: _Optional[_Union[LinkPlace, _Mapping]] = ..., now_ms: _Optional[int] = ..., changes: _Optional[bytes] = ..., records: _Optional[int] = ..., head: _Optional[int] = ..., since_ms: _Optional[int] = ..., version: _Optional[str] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., leads: _Optional[bool] = ..., step: _Optional[_Union[LinkStep, _Mapping]] = ..., copy: _Optional[_Union[LinkCopy, _Mapping]] = ..., history: _Optional[_Iterable[_Union[LinkEpoch, _Mapping]]] = ..., echo_ms: _Optional[int] = ..., clock_ms: _Optional[int] = ..., relay_lag_ms: _Optional[int] = ..., reverse_state: _Optional[str] = ..., checkpoint_ms: _Optional[int] = ..., digest: _Optional[_Union[LinkDigest, _Mapping]] = ..., relay_incomplete: _Optional[bool] = ..., source: _Optional[str] = ..., unlisted: _Optional[bool] = ..., recovered: _Optional[bool] = ..., sync_position: _Optional[_Union[LinkEpoch, _Mapping]] = ..., lead_ms: _Optional[int] = ...) -> None: ...
 
 class ReachedRequest(_message.Message):
     __slots__ = ("cluster", "datacenter", "place", "timeout_ms", "target")

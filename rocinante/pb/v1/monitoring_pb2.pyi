@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Concern(_message.Message):
-    __slots__ = ("kind", "level", "subject", "text", "advice", "runbook", "since_ms", "effect", "command")
+    __slots__ = ("kind", "level", "subject", "text", "advice", "runbook", "since_ms", "effect", "command", "cause")
     KIND_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
@@ -17,6 +17,7 @@ class Concern(_message.Message):
     SINCE_MS_FIELD_NUMBER: _ClassVar[int]
     EFFECT_FIELD_NUMBER: _ClassVar[int]
     COMMAND_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
     kind: str
     level: str
     subject: str
@@ -26,7 +27,8 @@ class Concern(_message.Message):
     since_ms: int
     effect: str
     command: str
-    def __init__(self, kind: _Optional[str] = ..., level: _Optional[str] = ..., subject: _Optional[str] = ..., text: _Optional[str] = ..., advice: _Optional[str] = ..., runbook: _Optional[str] = ..., since_ms: _Optional[int] = ..., effect: _Optional[str] = ..., command: _Optional[str] = ...) -> None: ...
+    cause: str
+    def __init__(self, kind: _Optional[str] = ..., level: _Optional[str] = ..., subject: _Optional[str] = ..., text: _Optional[str] = ..., advice: _Optional[str] = ..., runbook: _Optional[str] = ..., since_ms: _Optional[int] = ..., effect: _Optional[str] = ..., command: _Optional[str] = ..., cause: _Optional[str] = ...) -> None: ...
 
 class Headline(_message.Message):
     __slots__ = ("level", "text", "concerns", "state")

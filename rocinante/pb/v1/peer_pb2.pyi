@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Hello(_message.Message):
-    __slots__ = ("cluster_id", "sender", "to", "protocol_version", "channel", "address", "port", "name", "rules", "history")
+    __slots__ = ("cluster_id", "sender", "to", "protocol_version", "channel", "address", "port", "name", "rules", "history", "config")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
@@ -18,6 +18,7 @@ class Hello(_message.Message):
     NAME_FIELD_NUMBER: _ClassVar[int]
     RULES_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
+    CONFIG_FIELD_NUMBER: _ClassVar[int]
     cluster_id: int
     sender: int
     to: int
@@ -28,7 +29,41 @@ class Hello(_message.Message):
     name: str
     rules: int
     history: int
-    def __init__(self, cluster_id: _Optional[int] = ..., sender: _Optional[int] = ..., to: _Optional[int] = ..., protocol_version: _Optional[int] = ..., channel: _Optional[str] = ..., address: _Optional[str] = ..., port: _Optional[int] = ..., name: _Optional[str] = ..., rules: _Optional[int] = ..., history: _Optional[int] = ...) -> None: ...
+    config: ConfigReport
+    def __init__(self, cluster_id: _Optional[int] = ..., sender: _Optional[int] = ..., to: _Optional[int] = ..., protocol_version: _Optional[int] = ..., channel: _Optional[str] = ..., address: _Optional[str] = ..., port: _Optional[int] = ..., name: _Optional[str] = ..., rules: _Optional[int] = ..., history: _Optional[int] = ..., config: _Optional[_Union[ConfigReport, _Mapping]] = ...) -> None: ...
+
+class ConfigReport(_message.Message):
+    __slots__ = ("digest", "controllers", "options", "authorities", "grants")
+    class OptionsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    CONTROLLERS_FIELD_NUMBER: _ClassVar[int]
+    OPTIONS_FIELD_NUMBER: _ClassVar[int]
+    AUTHORITIES_FIELD_NUMBER: _ClassVar[int]
+    GRANTS_FIELD_NUMBER: _ClassVar[int]
+    digest: bytes
+    controllers: _containers.RepeatedScalarFieldContainer[int]
+    options: _containers.ScalarMap[str, bytes]
+    authorities: bytes
+    grants: _containers.RepeatedCompositeFieldContainer[AccessGrant]
+    def __init__(self, digest: _Optional[bytes] = ..., controllers: _Optional[_Iterable[int]] = ..., options: _Optional[_Mapping[str, bytes]] = ..., authorities: _Optional[bytes] = ..., grants: _Optional[_Iterable[_Union[AccessGrant, _Mapping]]] = ...) -> None: ...
+
+class AccessGrant(_message.Message):
+    __slots__ = ("credential", "caller", "may", "expires_s")
+    CREDENTIAL_FIELD_NUMBER: _ClassVar[int]
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    MAY_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_S_FIELD_NUMBER: _ClassVar[int]
+    credential: bytes
+    caller: str
+    may: _containers.RepeatedScalarFieldContainer[str]
+    expires_s: float
+    def __init__(self, credential: _Optional[bytes] = ..., caller: _Optional[str] = ..., may: _Optional[_Iterable[str]] = ..., expires_s: _Optional[float] = ...) -> None: ...
 
 class LogEntryFrame(_message.Message):
     __slots__ = ("index", "term", "kind", "data")
@@ -123,7 +158,7 @@ class ReadResponse(_message.Message):
     def __init__(self, context: _Optional[int] = ..., index: _Optional[int] = ..., refused: _Optional[str] = ...) -> None: ...
 
 class NodeInfo(_message.Message):
-    __slots__ = ("role", "term", "commit", "applied", "version", "protocol_version", "last_index", "recovering", "rules", "links", "watched", "report", "counts", "term_start", "cluster_ms", "clock_offset_ms", "balancers", "impairment", "oldest_rules", "history", "voters")
+    __slots__ = ("role", "term", "commit", "applied", "version", "protocol_version", "last_index", "recovering", "rules", "links", "watched", "report", "counts", "term_start", "cluster_ms", "clock_offset_ms", "balancers", "impairment", "oldest_rules", "history", "voters", "config")
     ROLE_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
@@ -145,6 +180,7 @@ class NodeInfo(_message.Message):
     OLDEST_RULES_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     VOTERS_FIELD_NUMBER: _ClassVar[int]
+    CONFIG_FIELD_NUMBER: _ClassVar[int]
     role: str
     term: int
     commit: int
@@ -166,7 +202,8 @@ class NodeInfo(_message.Message):
     oldest_rules: int
     history: int
     voters: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, role: _Optional[str] = ..., term: _Optional[int] = ..., commit: _Optional[int] = ..., applied: _Optional[int] = ..., version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., last_index: _Optional[int] = ..., recovering: _Optional[bool] = ..., rules: _Optional[int] = ..., links: _Optional[bytes] = ..., watched: _Optional[bool] = ..., report: _Optional[bytes] = ..., counts: _Optional[bool] = ..., term_start: _Optional[int] = ..., cluster_ms: _Optional[int] = ..., clock_offset_ms: _Optional[int] = ..., balancers: _Optional[bytes] = ..., impairment: _Optional[int] = ..., oldest_rules: _Optional[int] = ..., history: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ...) -> None: ...
+    config: ConfigReport
+    def __init__(self, role: _Optional[str] = ..., term: _Optional[int] = ..., commit: _Optional[int] = ..., applied: _Optional[int] = ..., version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., last_index: _Optional[int] = ..., recovering: _Optional[bool] = ..., rules: _Optional[int] = ..., links: _Optional[bytes] = ..., watched: _Optional[bool] = ..., report: _Optional[bytes] = ..., counts: _Optional[bool] = ..., term_start: _Optional[int] = ..., cluster_ms: _Optional[int] = ..., clock_offset_ms: _Optional[int] = ..., balancers: _Optional[bytes] = ..., impairment: _Optional[int] = ..., oldest_rules: _Optional[int] = ..., history: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., config: _Optional[_Union[ConfigReport, _Mapping]] = ...) -> None: ...
 
 class TransferRequest(_message.Message):
     __slots__ = ("to",)

@@ -175,8 +175,14 @@ class LinkSubscriber(ImportStream):
             key_ceiling_bytes=self._compute_key_ceiling(),
             is_repair=self._verifier.is_repairing_shared_data and response.mode == pb.PullResponse.TABLE,
             has_recovered_flows=response.recovered,
+            lead_ms=self._select_lead_ms(response),
         )
         return self._source_state
+
+    def _select_lead_ms(self, response: pb.PullResponse) -> int:
+        """Returns the source's lead, unless the fastest clock is this cluster's own within the measurement error."""
+        is_ahead = self.metrics.skew_ms + response.lead_ms > SKEW_MS_MIN + 2 * self.metrics.transit_ms
+        return response.lead_ms if is_ahead and self._node.state.cluster_version.relayed_clocks else 0
 
     def _compute_key_ceiling(self) -> int | None:
         state = self._node.state
@@ -268,8 +274,9 @@ class LinkSubscriber(ImportStream):
             and not (response.history or self._pipeline.position.is_syncing)
         )
         is_idle = is_same_epoch and not (response.changes or response.checkpoint_ms)
-        has_skew = (
-            previous_state is not None and abs(previous_state.skew_ms - self._skew_estimator.skew_ms) > SKEW_MS_MIN
+        has_skew = previous_state is not None and (
+            abs(previous_state.skew_ms - self._skew_estimator.skew_ms) > SKEW_MS_MIN
+            or abs(previous_state.lead_ms - self._select_lead_ms(response)) > SKEW_MS_MIN
         )
         if not is_idle or has_skew or self._monotonic() - self._last_persist_s >= _IDLE_PERSIST_INTERVAL_S:
             self._propose_import(next_position, response, LinkImportFlags.NONE)

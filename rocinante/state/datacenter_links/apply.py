@@ -227,6 +227,7 @@ def _with_source_sync_state(imported: LinkImportState, command: LinkImportComman
     history = source.replica.history
     position = command.next_position
     skipped += 0 if command.flags & LinkImportFlags.FULL_SYNC_START else imported.skipped
+    imported = imported._replace(skew_ms=source.skew_ms, lead_ms=source.lead_ms)
     if is_recovery_origin(command.origin):
         if history:  # the fetched replica keeps the history that it has at its holder
             imported = imported._replace(
@@ -235,17 +236,16 @@ def _with_source_sync_state(imported: LinkImportState, command: LinkImportComman
                 incomplete=source.replica.incomplete,
                 sync_position=source.replica.sync_position,
             )
-        return imported._replace(skew_ms=source.skew_ms, skipped=skipped)
+        return imported._replace(skipped=skipped)
     ends_full_sync = bool(command.flags & LinkImportFlags.FULL_SYNC_DONE)
     incomplete = imported.incomplete and not ends_full_sync
     if position.is_syncing:
         imported = imported._replace(sync_position=source.replica.sync_position or imported.sync_position)
-        return imported._replace(skew_ms=source.skew_ms, skipped=skipped, incomplete=incomplete)
+        return imported._replace(skipped=skipped, incomplete=incomplete)
     return imported._replace(
         epochs=history if history or ends_full_sync else imported.epochs,
         epoch_position=EpochPosition(source.epoch or position.incarnation, position.index),
         sync_position=None,
-        skew_ms=source.skew_ms,
         skipped=skipped,
         incomplete=incomplete or skipped > 0,  # only now does the position advance past the skipped flows
     )

@@ -18,6 +18,7 @@ endian.
                  | u64 flow_bytes_max (from cluster version 6, if flag 8 is set)
                  | u64 key_ceiling_bytes | u8 is_repair (from cluster version 6, if flag 16 is set)
                  | u64 epoch | u64 index of the sync position (from cluster version 8, if flag 64 is set)
+                 | u64 lead_ms (from cluster version 9, if flag 128 is set)
         flag 32 (from cluster version 8, with a source state): has_recovered_flows
 
 The command that carries the data also advances the link's position, and takes effect only if the link is at the
@@ -66,6 +67,7 @@ _HAS_FLOW_BYTES_MAX: Final = 8
 _HAS_KEY_CONDITIONS: Final = 16
 _HAS_RECOVERED_FLOWS: Final = 32
 _HAS_SYNC_POSITION: Final = 64
+_HAS_LEAD: Final = 128
 _SYNC_POSITION_LAYOUT: Final = struct.Struct(">QQ")
 _KEY_CONDITIONS_LAYOUT: Final = struct.Struct(">Q?")
 SOURCE_TIME_LAG_MS_MAX: Final = 60_000
@@ -109,6 +111,8 @@ class LinkSourceState(NamedTuple):
     """See `KeyImport.is_repair`. Requires `key_ceiling_bytes`."""
     has_recovered_flows: bool = False
     """Whether the changes may contain flows that the source has recovered. Requires cluster version 8."""
+    lead_ms: int = 0
+    """See `LinkImportState.lead_ms`. Requires cluster version 9."""
 
 
 class LinkImportFlags(IntFlag):
@@ -287,6 +291,9 @@ def encode_link_import(
         if source_state.replica.sync_position is not None:
             section_flags |= _HAS_SYNC_POSITION
             sections += _SYNC_POSITION_LAYOUT.pack(*source_state.replica.sync_position)
+        if source_state.lead_ms:
+            section_flags |= _HAS_LEAD
+            sections += _U64.pack(source_state.lead_ms)
     fixed = _IMPORT_LAYOUT.pack(
         _encode_position(expected_position), _encode_position(next_position), source_ms, local_ms, flags | section_flags
     )
@@ -367,10 +374,8 @@ def decode_link_import(body: memoryview, version: ClusterVersion = LATEST_CLUSTE
         source_state, offset = _decode_source_state(body, offset)
         flags -= _HAS_SOURCE_STATE
         if flags & _HAS_FLOW_BYTES_MAX:
-            if len(body) < offset + _U64.size:
-                raise InvalidArgument("flow_bytes_max", "is truncated")
-            source_state = source_state._replace(flow_bytes_max=_U64.unpack_from(body, offset)[0])
-            offset += _U64.size
+            flow_bytes_max, offset = _decode_number(body, offset, "flow_bytes_max")
+            source_state = source_state._replace(flow_bytes_max=flow_bytes_max)
             flags -= _HAS_FLOW_BYTES_MAX
         if version.bounded_shared_imports and flags & _HAS_KEY_CONDITIONS:
             if len(body) < offset + _KEY_CONDITIONS_LAYOUT.size:
@@ -385,6 +390,10 @@ def decode_link_import(body: memoryview, version: ClusterVersion = LATEST_CLUSTE
         if flags & _HAS_SYNC_POSITION:
             source_state, offset = _decode_sync_position(source_state, body, offset)
             flags -= _HAS_SYNC_POSITION
+        if version.relayed_clocks and flags & _HAS_LEAD:
+            lead_ms, offset = _decode_number(body, offset, "lead_ms")
+            source_state = source_state._replace(lead_ms=lead_ms)
+            flags -= _HAS_LEAD
     if flags > LinkImportFlags.FULL_SYNC_START | LinkImportFlags.FULL_SYNC_DONE:
         raise InvalidArgument("flags", f"{flags} are not known")
     changes = body[offset:]
@@ -405,6 +414,12 @@ def decode_link_import(body: memoryview, version: ClusterVersion = LATEST_CLUSTE
         changes,
         source_state,
     )
+
+
+def _decode_number(body: memoryview, offset: int, field: str) -> tuple[int, int]:
+    if len(body) < offset + _U64.size:
+        raise InvalidArgument(field, "is truncated")
+    return _U64.unpack_from(body, offset)[0], offset + _U64.size
 
 
 def _decode_position(encoded: bytes) -> LinkPosition:

@@ -26,12 +26,12 @@ from rocinante.state.constants import KV_CHUNK_KEYS
 from rocinante.state.datacenter_links.commands import (
     UPDATED_BYTES,
     FlowExportChunk,
-    encode_ended_flows_change,
     encode_key_changes,
     encode_link_flow_changes,
     encode_stick_changes,
     insert_expiry_notes,
 )
+from rocinante.state.datacenter_links.ended_flows import encode_ended_flows, export_ended_flows
 from rocinante.state.datacenter_links.shared_digest import SharedDataDigest
 from rocinante.state.replicated_keys.export import KeySyncChunk, PrefixSyncReader, WriterProgress, build_progress_frames
 from rocinante.state.replicated_keys.keys import WriteConflict
@@ -49,7 +49,6 @@ from rocinante.tables.datacenter_links import LinkImportState, LinkPosition, Lin
 from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuffer
 from rocinante.tables.flow_commands import KEY_LENGTHS, RowRange
 from rocinante.tables.flow_reads import RemovalScanPage
-from rocinante.tables.flow_rows import contains_keys
 from rocinante.tables.flows import FlowTables
 from rocinante.tables.layout import OVERFLOW, SUPERSEDED
 from rocinante.tables.mmap_array import I64, changed_since
@@ -65,8 +64,8 @@ class StickTableExportChunk(NamedTuple):
 
 
 _OVER_CURSOR: Final = b"\xff"
-"""First byte of an export cursor that reads the `SUPERSEDED` rows, which are sent last. A cursor within a table starts
-with its format version instead."""
+"""First byte of an export cursor that reads the ended flows of all origins, which are sent last. A cursor within a
+table starts with its format version instead."""
 _TOMBSTONE_CURSOR: Final = b"\xfe"
 """First byte of an export cursor that has finished the origin's table and reads the tombstones of removed flows."""
 _TOMBSTONE_CURSOR_LAYOUT: Final = struct.Struct(">BQ")
@@ -255,12 +254,15 @@ class LinkExportReads:
             state = self._state
             return since <= state.index and state.tables.tombstones.is_complete_since(origin, since, state.index)
 
-    def export_flow_chunk(self, origin: str, cursor: bytes = b"", now_ms: int = 0, since: int = 0) -> FlowExportChunk:
+    def export_flow_chunk(
+        self, origin: str, cursor: bytes = b"", now_ms: int = 0, since: int = 0, subscriber: str = ""
+    ) -> FlowExportChunk:
         """Exports the next chunk of one datacenter's flows as encoded changes, with at most `FLOW_BATCH_ROWS` records
         and about 1 MiB.
 
         `now_ms` is the local cluster time, or 0 for the time of the last CLOCK command. With `since`, only flows that
-        changed after that log index are exported, followed by the flows removed since then.
+        changed after that log index are exported, followed by the flows removed since then. The tombstones of the
+        `subscriber`'s own flows are left out.
 
         Raises InvalidArgument for an invalid cursor or an empty origin. Raises OutOfRange if the tombstones no longer
         reach back to `since`."""
@@ -273,14 +275,14 @@ class LinkExportReads:
                 raise OutOfRange(f"since: the deletions of origin {origin} since index {since} are no longer available")
             # Send deletions before `SUPERSEDED` rows. Otherwise, ending a newer record would expose an older, deleted
             # one.
-            final_cursor = _OVER_CURSOR if tables.count_superseded() else b""
+            has_other_tombstones = any(name not in (origin, subscriber) for name, _ in tables.tombstones.list_logs())
+            final_cursor = _OVER_CURSOR if tables.count_superseded() or has_other_tombstones else b""
             if cursor.startswith(_TOMBSTONE_CURSOR):
                 changes, records, cursor = _export_tombstone_chunk(tables, origin, since, index, cursor)
                 return FlowExportChunk(index, now_ms, changes, records, cursor or final_cursor)
             if cursor.startswith(_OVER_CURSOR):
-                return FlowExportChunk(
-                    index, now_ms, *_export_ended_flows_chunk(tables, origin, cursor[1:], since, index)
-                )
+                changes, records, cursor = export_ended_flows(tables, origin, subscriber, cursor[1:], since, index)
+                return FlowExportChunk(index, now_ms, changes, records, cursor and _OVER_CURSOR + cursor)
             # A full sync also includes tombstones, because a record that is merely missing does not end older records.
             has_tombstones = since or (
                 self._state.cluster_version.causal_links and tables.tombstones.has_origin(origin)
@@ -308,9 +310,7 @@ class LinkExportReads:
         """Encodes the flows of a change that have ended in all datacenters. Returns (data, number of records)."""
         keys = np.frombuffer(change.keys.packed, f"V{change.keys.key_bytes}")
         with self.lock:
-            return _encode_ended_flow_change(
-                self._state.tables, origin, keys, np.frombuffer(change.superseded_times, ">u8")
-            )
+            return encode_ended_flows(self._state.tables, origin, keys, np.frombuffer(change.superseded_times, ">u8"))
 
     def add_expiry_notes(self, changes: bytes) -> bytes:
         """Returns encoded changes with a note for each deletion that results from an expiry."""
@@ -373,43 +373,6 @@ class LinkExportReads:
                 current += refreshed.unchanged
                 newer += refreshed.rewritten
         return encode_stick_changes([*current, *newer])
-
-
-def _encode_ended_flow_change(tables: FlowTables, origin: str, keys: RawArray, ended_ms: RawArray) -> tuple[bytes, int]:
-    """Encodes an ended-flows message for the replication stream of one datacenter's flows. Flows that are still live
-    under another datacenter are left to that datacenter's stream, so that no subscriber ends a record before it has the
-    replacement."""
-    others = [store for table in tables.select_tables("") if table.origin != origin for store in table.stores.values()]
-    is_ended = ~contains_keys(others, keys)
-    if not is_ended.any():
-        return b"", 0
-    return encode_ended_flows_change(keys.dtype.itemsize, keys[is_ended].tobytes(), ended_ms[is_ended].tobytes()), int(
-        is_ended.sum()
-    )
-
-
-def _export_ended_flows_chunk(
-    tables: FlowTables, origin: str, cursor: bytes, since: int, index: int
-) -> tuple[bytes, int, bytes]:
-    """Exports the next chunk of ended flows of all datacenters, from at most `FLOW_BATCH_ROWS` rows. Returns (changes,
-    number of records, cursor)."""
-    while (row_range := tables.get_next_range(cursor, "", limits.FLOW_BATCH_ROWS)) is not None:
-        store = tables.tables[row_range.origin].stores[row_range.key_bytes]
-        rows = (
-            store.find_superseded(row_range.first, row_range.stop) if store.superseded_count else np.zeros(0, np.int64)
-        )
-        if since:
-            rows = rows[changed_since(store.change_indexes[rows], since, index)]
-        cursor = tables.get_next_cursor(
-            row_range if store.superseded_count else row_range._replace(stop=store.used), ""
-        )
-        if rows.size:
-            return *_encode_ended_flow_change(
-                tables, origin, store.keys[rows], store.get_updated_ms(rows)
-            ), _OVER_CURSOR + cursor if cursor else b""
-        if not cursor:
-            break
-    return b"", 0, b""
 
 
 def _export_tombstone_chunk(

@@ -205,7 +205,7 @@ class FrozenState:
             yield from _encode_replica_sections(self._imports)
         for payload in self._new_stick_entries:
             yield Tag.NEW_STICKS, payload
-        if self._tracks_changes:
+        if self._tracks_changes or self._cluster_version.universal_tombstones:
             ended = NUMBER_LAYOUT.pack(self._ended_ms) if self._ended_ms else b""
             yield Tag.CHANGES, NUMBER_LAYOUT.pack(self._changes_since) + ended
             yield from _encode_tombstone_sections(self._tombstone_logs)
@@ -358,6 +358,8 @@ def _encode_replica_sections(imports: Mapping[str, LinkImportState]) -> Iterator
             yield Tag.SKIPPED, encode_origin(origin) + skipped
         if link.sync_position is not None:
             yield Tag.SYNC_POSITION, encode_origin(origin) + SYNC_POSITION_LAYOUT.pack(*link.sync_position)
+        if link.lead_ms:
+            yield Tag.CLOCK_LEAD, encode_origin(origin) + NUMBER_LAYOUT.pack(link.lead_ms)
 
 
 def _encode_tombstone_sections(tombstone_logs: Iterable[FrozenTombstoneLog]) -> Iterator[_Section]:

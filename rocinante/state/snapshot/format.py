@@ -53,11 +53,13 @@ class Tag(IntEnum):
     u8 awaits skipped data`."""
     SYNC_POSITION = 49
     """The position of an unfinished sync, from cluster version 8: `u8 length | origin | u64 epoch | u64 last`."""
+    CLOCK_LEAD = 50
+    """`LinkImportState.lead_ms`, if it is not 0: `u8 length | origin | u64 lead_ms`."""
     NEW_STICKS = 46
     """The recent new entries of one stick table: `u16 length | definition | u16 length | source | (key | i64 ms)…`."""
     CHANGES = 23
-    """The log index since which changes are tracked: `u64 since | u64 latest tombstone (omitted if 0)`. Present only if
-    the cluster has an incarnation or epochs."""
+    """The log index since which changes are tracked: `u64 since | u64 latest tombstone (omitted if 0)`. Before cluster
+    version 9, present only if the cluster has an incarnation or epochs."""
     FLOW_TOMBSTONES = 24
     """Flow tombstones, sorted by origin and key width: `u8 length | origin | u8 key width | u64 since | u64 last | (key
     | u64 updated_ms | u32 changed)…`. An empty tombstone log has one section without records."""
@@ -133,7 +135,7 @@ class Tag(IntEnum):
     """A range of rows: `u64 first row | u32 n | n × u8 state | keys | slots | (u32 length | value)…`.
 
     Keys and slots are present only for live rows, and values only for rows whose value does not fit its slot. If the
-    snapshot has a CHANGES section, one u32 per live row follows, recording when the row last changed
+    cluster has an incarnation or epochs, one u32 per live row follows, recording when the row last changed
     (`tables/mmap_array.py`)."""
     FREE_ROWS = 8
     """The free list of a row store, most recently freed row last: `u32 row…`."""

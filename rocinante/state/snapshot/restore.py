@@ -137,6 +137,7 @@ class _StateBuilder:
         """Expected row counts of the current store: (used, live, free)."""
         self._has_changes = False
         """Whether the snapshot records when each row last changed."""
+        self._has_tombstones = False
         self._sticks_remaining = -1
         """Number of stick tables that are still expected, or -1 if not known yet."""
         self._last_tag = 0
@@ -153,6 +154,7 @@ class _StateBuilder:
             Tag.REPLICA: self.load_replica,
             Tag.SKIPPED: self.load_skipped,
             Tag.SYNC_POSITION: self.load_sync_position,
+            Tag.CLOCK_LEAD: self.load_clock_lead,
             Tag.NEW_STICKS: self.load_new_sticks,
             Tag.CHANGES: self.load_changes,
             Tag.FLOW_TOMBSTONES: self.load_flow_tombstones,
@@ -227,7 +229,7 @@ class _StateBuilder:
                 store.keys = keys.source.open_existing(stored, self._revision, self._compacted)
             else:
                 store.keys = keys.finish(self._revision, self._compacted)
-            self._state.leases.load(keys.leased)
+            self._state.leases.load(keys.leased, self._state.uptime_ms)
         except ValueError as error:
             raise SnapshotError(f"snapshot: {error}") from error
         self._state.tables.duplicates = DuplicateFlowCounter(self._state.tables.get_stores())
@@ -308,6 +310,14 @@ class _StateBuilder:
             raise SnapshotError(f"snapshot: the sync position of origin {origin!r} has no matching link")
         links.set(origin, links.imports[origin]._replace(sync_position=position))
 
+    def load_clock_lead(self, payload: bytes) -> None:
+        links = self._state.tables.links
+        origin, offset = decode_origin(payload, 0)
+        (lead_ms,) = encode.NUMBER_LAYOUT.unpack(payload[offset:])
+        if origin not in links.imports:
+            raise SnapshotError(f"snapshot: the clock lead of origin {origin!r} has no matching link")
+        links.set(origin, links.imports[origin]._replace(lead_ms=lead_ms))
+
     def load_new_sticks(self, payload: bytes) -> None:
         load_new_entry_log(self._state.sticks, payload)
 
@@ -316,14 +326,16 @@ class _StateBuilder:
         (tombstones.since,) = number.unpack(payload[: number.size])
         if ended := payload[number.size :]:
             (tombstones.ended_ms,) = number.unpack(ended)
-        if self._has_changes or not self._state.tables.links.tracks_changes:
+        tracks_changes = self._state.tables.links.tracks_changes
+        if self._has_tombstones or not (tracks_changes or self._state.cluster_version.universal_tombstones):
             raise SnapshotError("snapshot: the CHANGES section is duplicated, or the cluster does not track changes")
-        self._has_changes = True
+        self._has_tombstones = True
+        self._has_changes = tracks_changes
 
     def load_flow_tombstones(self, payload: bytes) -> None:
         origin, offset = decode_origin(payload, 0)
         key_bytes, since, last = encode.TOMBSTONES_LAYOUT.unpack_from(payload, offset)
-        if not self._has_changes or not origin or key_bytes not in KEY_LENGTHS:
+        if not self._has_tombstones or not origin or key_bytes not in KEY_LENGTHS:
             raise SnapshotError(f"snapshot: unexpected or invalid flow tombstones for origin {origin!r}")
         records = payload[offset + encode.TOMBSTONES_LAYOUT.size :]
         self._state.tables.tombstones.load((origin, key_bytes), since, [(last, records)] if last else ())

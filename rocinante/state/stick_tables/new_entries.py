@@ -3,12 +3,16 @@
 A clear outranks the writes of the next five minutes that have not seen it (`rows.py`), since HAProxy rewrites an entry
 on every request and would bring the cleared data back. That does not hold for a *new* entry: one that did not exist, or
 that a client has set unconditionally. Only the writing datacenter can distinguish them. When it receives a clear, it
-reissues its later new entries with timestamps above the clear's, which every release accepts as ordinary writes."""
+reissues its later new entries with timestamps above the clear's, which every release accepts as ordinary writes.
+
+With three datacenters, such an entry can arrive before the clear itself, and would replace a later new entry. Its
+timestamp identifies the clear, so from cluster version 9 it counts as the clear's arrival for its key."""
 
 from typing import Final
 
 import numpy as np
 
+from rocinante.flows.batch import Mask
 from rocinante.state.stick_tables import constants
 from rocinante.state.stick_tables.rows import (
     CLEAR_STAMP_STEP_US,
@@ -38,6 +42,11 @@ def compute_stamps_after_clears(clear_stamps: U64, written_ms: I64 | int) -> U64
     ticks = np.clip(written_ms - get_clear_times_ms(clear_stamps), 0, constants.CLEAR_AHEAD_MS) // _TICK_MS
     stamps: U64 = clear_stamps + ticks.astype(np.uint64) + np.uint64(1)
     return stamps
+
+
+def mask_stamps_after_clears(stamps: U64, now_ms: int) -> Mask:
+    """Returns a mask of the timestamps of writes that follow a clear which is still in effect."""
+    return stamps > np.uint64(future_stamp_threshold(now_ms))
 
 
 class NewEntryLog:
@@ -76,7 +85,7 @@ class NewEntryLog:
             clear_stamps = clear_stamps[cleared]
         stamps = rows.get_updated_ms(row_ids).astype(np.uint64)
         # An earlier write that followed another clear may have replaced the new entry. It must not take its place.
-        is_replaced = (stamps > np.uint64(future_stamp_threshold(now_ms))) & (
+        is_replaced = mask_stamps_after_clears(stamps, now_ms) & (
             stamps < compute_stamps_after_clears(round_to_clear_stamps(stamps), written_ms)
         )
         is_spared = (

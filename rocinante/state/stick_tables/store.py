@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from rocinante.errors import InvalidArgument, ResourceExhausted, RocinanteError
+from rocinante.flows.batch import Mask
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION, ClusterVersion
 from rocinante.state.constants import LINK_CAPACITY_PERCENT
 from rocinante.state.stick_tables import constants
@@ -22,7 +23,7 @@ from rocinante.state.stick_tables.commands import (
     decode_stick_put,
     decode_table_definition,
 )
-from rocinante.state.stick_tables.new_entries import NewEntryLog, compute_stamps_after_clears
+from rocinante.state.stick_tables.new_entries import NewEntryLog, compute_stamps_after_clears, mask_stamps_after_clears
 from rocinante.state.stick_tables.rows import (
     ROWS_MAX,
     SLOT_HEADER_BYTES,
@@ -298,9 +299,11 @@ class StickTables:
         assert stamps is not None
         if int(stamps.max()) > constants.STAMP_MAX:
             raise InvalidArgument("stamps", f"{stamps.max()} is not a valid timestamp")
-        if log is not None and (is_cleared := entries.data_bytes == DELETED_LENGTH).any():
-            cleared_rows = store.rows.find(pad_keys(store.table, entries)[is_cleared])
-            result.changes += self._reissue_new_entries(store, log, cleared_rows, stamps[is_cleared], now_ms)
+        if log is not None:
+            is_cleared, clear_stamps = self._find_clears(entries, stamps, now_ms)
+            if is_cleared.any():
+                cleared_rows = store.rows.find(pad_keys(store.table, entries)[is_cleared])
+                result.changes += self._reissue_new_entries(store, log, cleared_rows, clear_stamps[is_cleared], now_ms)
         indexes = store.rows.select_newer(entries) if store.rows.used else np.arange(entries.size)
         indexes = indexes[stamps[indexes] > store.clear_stamp]
         is_bounded = self.cluster_version().bounded_shared_imports
@@ -319,6 +322,14 @@ class StickTables:
         self._observe_stamps(store, stamps, now_ms)
         self._write_entries(store, entries, now_ms, stamps)
         result.changes.append(change)
+
+    def _find_clears(self, entries: StickEntryColumns, stamps: U64, now_ms: int) -> tuple[Mask, U64]:
+        """Returns a mask of the imported entries that are clears or follow one, and the timestamps of those clears."""
+        is_cleared: Mask = entries.data_bytes == DELETED_LENGTH
+        if not self.cluster_version().implied_stick_clears:
+            return is_cleared, stamps
+        follows_clear = ~is_cleared & mask_stamps_after_clears(stamps, now_ms + self._ahead_ms())
+        return is_cleared | follows_clear, np.where(follows_clear, round_to_clear_stamps(stamps), stamps)
 
     def _reissue_new_entries(
         self, store: StickTableStore, log: NewEntryLog, cleared_rows: I64 | None, clear_stamps: U64, now_ms: int

@@ -88,7 +88,7 @@ def _build_release(version: str, commit: str, path: Path) -> None:
 
 def build_later(name: Literal["bad", "next", "raised"]) -> None:
     """Builds rocinante_NAME.deb from rocinante_now.deb, unless it is newer."""
-    from tests.support.node_versions import add_cluster_version
+    from tests.support.node_versions import raise_cluster_version
 
     current = PACKAGE_DIR / "rocinante_now.deb"
     later = PACKAGE_DIR / f"rocinante_{name}.deb"
@@ -101,7 +101,7 @@ def build_later(name: Literal["bad", "next", "raised"]) -> None:
         if name != "raised":
             control.write_text(re.sub(r"(?m)^Version: .*", rf"\g<0>+{name}", control.read_text()))
         else:
-            add_cluster_version(tree / _PYTHON_PACKAGE_DIR)
+            raise_cluster_version(tree / _PYTHON_PACKAGE_DIR)
         (tree / "DEBIAN" / "md5sums").unlink()
         if name == "bad":
             command = tree / _PYTHON_PACKAGE_DIR / "cli" / "node.py"

@@ -13,12 +13,15 @@ from rocinante.state.datacenter_links.commands import LinkSourceState
 from rocinante.state.flow_decisions import DecisionTimes, encode_decisions
 from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_flow_update
 from rocinante.tables.flow_commands import encode_deadline_sources, encode_delete, encode_put
+from tests.unit.state.harness import copy_machine
 from tests.unit.state.link_helpers import (
+    Cluster,
     apply_update,
     end_flows,
     flow,
     import_changes,
     linked_cluster,
+    new_cluster,
     put,
     visible_timestamps,
 )
@@ -49,6 +52,15 @@ def test_bulk_guesses_follow_earlier_releases_and_yield_to_later_ones():
     end_flows(cluster, 60, 2)
     apply_update(cluster, CLAIM._replace(decisions=[GUESS] * len(records)), records)
     assert [visible_timestamps(cluster).get(number) for number in range(3)] == [5, 41, None]
+
+
+def test_cluster_without_links_skips_a_delayed_write_after_a_release():
+    cluster = new_cluster()
+    put(cluster, "dc2", flow(1))
+    end_flows(cluster, 60, 1)
+    cluster = Cluster(copy_machine(cluster.machine))
+    assert not cluster.machine.links.tracks_changes
+    assert [applied for applied, _, _ in apply_update(cluster, CLAIM, [RECORD])] == [False]
 
 
 @pytest.mark.parametrize("deadline_ms", [100, 600], ids=["expired", "unassigned"])

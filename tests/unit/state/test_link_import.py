@@ -193,7 +193,7 @@ def test_table_is_exported_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     assert chunk_count > 8
     assert dump_flows(local.machine) == dump_flows(source.machine)
     assert records == len(dump_flows(local.machine))
-    assert source.machine.export_flow_chunk("dc9").cursor == b""
+    assert source.machine.export_flow_chunk("dc9", subscriber="dc1").cursor == b""
 
 
 def test_index_that_replicas_must_reach_is_last_write_of_origin() -> None:

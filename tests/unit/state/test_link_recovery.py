@@ -226,6 +226,15 @@ def test_flow_that_ends_during_fetch_leaves_tombstone():
     assert_full_sync_ends_older_record(local)
 
 
+def test_shortened_deadline_in_fetched_replica_does_not_end_live_flow():
+    """The end would reach a third datacenter before the record that replaces the ended one."""
+    local = wiped_cluster()
+    fetch(local, AHEAD, put_changes(flow(1, 20, 900)) + put_changes(flow(1, 20, 500)))
+    merge(local, AHEAD)
+    import_changes(local, put_changes(flow(1, 10)))
+    assert local.machine.count_flows_by_origin() == {"dc1": 1, "dc2": 1}
+
+
 def test_tombstones_of_replica_are_recovered():
     local = wiped_cluster()
     fetch(local, AHEAD, delete_changes(flow(1, 20)))

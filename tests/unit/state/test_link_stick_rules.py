@@ -142,6 +142,20 @@ def test_cleared_write_does_not_survive_in_place_of_new_entry() -> None:
     assert converge(one, two, 17).get(0) != b"cleared again"
 
 
+def test_reissued_entry_that_precedes_its_clear_replaces_no_later_entry() -> None:
+    for cluster_version, winner in (8, b"earlier"), (9, b"later"):
+        one, two, three = (Site(f"dc{number}", cluster_version) for number in (1, 2, 3))
+        one.put(0, 1, b"old")
+        one.clear(10)
+        two.put(14, 0, b"earlier")
+        three.put(18, 0, b"later")
+        two.pull(one, 20)
+        three.pull(two, 21)
+        assert three.entries() == {0: winner}
+        three.pull(one, 22)
+        assert converge(two, three, 23) == {0: winner}
+
+
 def test_log_of_new_entries_keeps_the_most_recent() -> None:
     one, two = make_pair()
     two.clear(10)

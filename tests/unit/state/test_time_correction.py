@@ -116,3 +116,12 @@ def test_invalid_correction_is_rejected(cluster_version: int, kind: CommandKind,
     with pytest.raises(InvalidArgument):
         driver.do(kind, body)
     assert (driver.machine.now_ms, driver.machine.time_corrections) == (5, 0)
+
+
+@pytest.mark.parametrize(("cluster_version", "remaining_ms"), [(8, -120_000), (9, 480_000)])
+def test_step_forward_keeps_lifetime_that_exceeds_half_of_it(cluster_version: int, remaining_ms: int) -> None:
+    wrong_ms = NOW_MS - 600_000
+    driver = driver_at(wrong_ms, cluster_version)
+    session = put(driver, 1, wrong_ms + 480_000, wrong_ms)
+    correct_time(driver, wrong_ms)
+    assert times_of(driver, session)[0] - NOW_MS == remaining_ms

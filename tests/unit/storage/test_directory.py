@@ -90,8 +90,8 @@ def test_cluster_version_entry_locks_out_older_releases(populated_dir: Path, mon
 def test_newer_format_in_legacy_log_is_rejected(tmp_path: Path) -> None:
     legacy_dir = create_legacy_directory(tmp_path / "data")
     with plyvel.DB(str(legacy_dir / "log")) as db:
-        db.put(leveldb_log_format.KEY_FORMAT, encode_format(11))
-    with pytest.raises(DataDirectoryError, match="is of data format 11"):
+        db.put(leveldb_log_format.KEY_FORMAT, encode_format(12))
+    with pytest.raises(DataDirectoryError, match="is of data format 12"):
         open_disk_engine(legacy_dir, NODE_IDENTITY)
 
 

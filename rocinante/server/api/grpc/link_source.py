@@ -120,6 +120,7 @@ class LinkSource:
         self._state = shared.node.state
         self._origin = request.origin
         self._subscriber = subscriber
+        self._subscriber_datacenter = request.datacenter
         self._incarnation = self._state.incarnation
         self._role = _get_source_role(shared.leader.status().datacenter, request)
         self._mode = SourceMode.LIVE
@@ -303,7 +304,8 @@ class LinkSource:
         while step.stage == Step.FLOWS:
             now_ms = self._origin_now_ms()
             if self._mode is not SourceMode.RECOVERING:
-                read = partial(self._state.export_flow_chunk, self._origin, step.cursor, 0, step.since)
+                export = partial(self._state.export_flow_chunk, subscriber=self._subscriber_datacenter)
+                read = partial(export, self._origin, step.cursor, 0, step.since)
             else:
                 read = partial(
                     self._state.export_new_flows_chunk, self._origin, step.cursor, step.since or self._fork_index

@@ -64,6 +64,7 @@ class PullResponseAnnotator:
         imported = state.imports.get(self._origin) if self._is_relayed else None
         response.relay_incomplete = imported is not None and imported.lacks_data
         response.clock_ms = max(0, self._node.now_ms() + (imported.skew_ms if imported else 0))
+        response.lead_ms = 0 if self._is_relayed else state.links.measured_skew_ms
 
     async def _add_log_epoch(self, response: pb.PullResponse) -> None:
         """Adds the current log epoch, which lets the subscriber detect a rolled-back log, to a replication response.
