@@ -95,9 +95,7 @@ class Decision:
         return self.outranks(other) or (self.is_confirmed_at_once and (is_simultaneous or is_backdated))
 
 
-def select_permitted(
-    candidates: Iterable[Decision], known: list[Decision], *, has_tombstones: bool = True
-) -> list[Decision]:
+def select_permitted(candidates: Iterable[Decision], known: list[Decision]) -> list[Decision]:
     """Returns the candidates that a load balancer may follow if it has the `known` decisions."""
     permitted = list(candidates)
     for decision in known:
@@ -111,6 +109,4 @@ def select_permitted(
     if any(other.backend is None for other in permitted):
         return permitted  # no record may be left to reject a late claim
     stored = {decision for decision in known if not decision.has_expired}
-    if not has_tombstones:  # a released record rejects nothing, and a guess that follows it is not stored yet
-        stored = stored.difference(*(decision.find_replaced() for decision in known if decision.backend is None))
     return [other for other in permitted if not any(decision.outranks(other) for decision in stored)]

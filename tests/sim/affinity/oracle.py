@@ -80,7 +80,7 @@ class ClientOracle:
     def list_permitted(self, client: ClientState, balancer: Balancer) -> list[Decision]:
         visible = [decision for decision in client.decisions if self._may_know(balancer, decision)]
         known = [decision for decision in visible if self._knows(balancer, decision)]
-        permitted = select_permitted(visible, known, has_tombstones=len(self._fleet.sites) > 1)
+        permitted = select_permitted(visible, known)
         if not (self.connectivity.has_space or balancer.affinity.is_mirroring):
             # Only the response to a claim shows another claim, and a rejected one is repeated when there is space.
             held = [decision for decision in visible if self._holds(decision, balancer)]

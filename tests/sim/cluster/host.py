@@ -186,7 +186,8 @@ class Host:
             self.scheduler.record_trace(f"does not start: {error}")
             self.scheduler.count("starts that failed on a disk error")
             return
-        self.node = node = Node(self.config, self.node_config, opened, deps=self.deps)
+        # The simulated operator decides when a node must join, instead of editing each host's list of nodes.
+        self.node = node = Node(self.config, self.node_config, opened, deps=self.deps, is_supervised=True)
         self.observed.position = node.replica.apply_worker.applied
         self.observed.applied = node.replica.apply_worker.applied
         self.observed.config = node.replica.driver.core.config

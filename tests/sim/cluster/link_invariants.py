@@ -333,7 +333,7 @@ class LinkInvariants:
         if position == LinkPosition():
             return
         if position.is_syncing:
-            self._check_replica_during_sync(origin, local, superseded, now_ms)
+            self._check_replica_during_sync(origin, imported.source, local, superseded, now_ms)
             return
         source = self.registry.histories[position.incarnation]
         source_flows = source.table_at(position.index, origin)
@@ -356,7 +356,9 @@ class LinkInvariants:
                     "but the source did not have it"
                 )
 
-    def _check_replica_during_sync(self, origin: str, local: FlowTable, superseded: set[bytes], now_ms: int) -> None:
+    def _check_replica_during_sync(
+        self, origin: str, source: str, local: FlowTable, superseded: set[bytes], now_ms: int
+    ) -> None:
         """Checks a replica during a sync: a flow may disappear only if it has ended or the source did not have it."""
         at_sync_start = self._sync_starts[origin]
         for key, value in at_sync_start.tables.get(origin, {}).items():
@@ -367,6 +369,7 @@ class LinkInvariants:
             if not any(
                 history._lacked_flow_since(origin, key, value, at_sync_start.time_s)
                 for history in self.registry.histories.values()
+                if history.datacenter == source
             ):
                 self._fail(f"flow {key.hex()} of {origin} disappeared during a sync; it was {format_flow_value(value)}")
 

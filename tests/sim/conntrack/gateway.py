@@ -194,7 +194,8 @@ class AgentProcess:
             start_dump(**options)
             dump.skipped_count += self._options.closed_entries
 
-        dump.start = start_dump_of_busy_table
+        if self._options.closed_entries:
+            dump.start = start_dump_of_busy_table
 
     def _start_loop(self) -> None:
         assert self.gateway is not None

@@ -99,23 +99,13 @@ class Item:
                 return None
             return self._make_violation("lost", site, "nothing", max(known, key=lambda write: write.version))
         visible_write = self.writes[visible_version]
-        newer = [w for w in known if w.supersedes(visible_write) and not self._may_be_reissued_over(visible_write, w)]
+        newer = [w for w in known if w.supersedes(visible_write)]
         if not newer or (visible_write.is_end and self._possible_end_writes(site)):
             return None
         write = max(newer, key=lambda write: (visible_version in write.past, write.version))
         invariant = "revived" if write.is_end else "rolled back"
         return self._make_violation(
             invariant if visible_version in write.past else f"{invariant} (by time)", site, str(visible_write), write
-        )
-
-    def _may_be_reissued_over(self, put: Write, later: Write) -> bool:
-        """Returns whether a site may reissue its stick entry for an earlier clear, which neither it nor another site's
-        later put had seen. The reissued entry then replaces that put, if the clear arrives first (T3)."""
-        if self.kind is not ItemKind.STICK or put.is_end or later.is_end or put.site == later.site:
-            return False
-        return any(
-            clear.is_end and clear.site != put.site and clear.at_s < put.at_s and not later.supersedes(clear)
-            for clear in self.writes.values()
         )
 
     def _possible_end_writes(self, site: str) -> list[Write]:

@@ -1,21 +1,17 @@
 """Compares the contents of the sites with the ground truth, using only lookups and the reported health of the links."""
 
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from functools import lru_cache
 from itertools import product
 from typing import Final
 
 from rocinante.flows import unpack_record
-from rocinante.formats.datacenter_links import LinkState
 from tests.sim.failover.history import Evidence, Item, ItemKind, Violation, Write
-from tests.sim.failover.plan import FLOWS_MAX
 from tests.sim.failover.site import Site
 from tests.sim.scheduler import Scheduler
 
 LAG_TOLERANCE_S: Final = 2.0
 """Time per hop by which the replica at a healthy site may be older than its reported lag."""
-LINK_FLOWS_MAX: Final = FLOWS_MAX * 90 // 100
-"""Number of flows at which links start to skip new flows."""
 REFRESH_S: Final = 2.0
 """Maximum time for which the lookup results of an idle site are reused."""
 
@@ -35,10 +31,9 @@ class Oracle:
         self._scheduler, self._sites = scheduler, sites
         self.items: dict[ItemKind, dict[bytes, Item]] = {kind: {} for kind in ItemKind}
         self.violations: dict[str, str] = {}
-        self.rewound: set[str] = set()
-        """Sites that lost data. Their lookups may be stale, so a result does not oblige them to keep it."""
-        self._may_have_skipped_flows = False
-        """Whether a link may have skipped flows."""
+        self.data_losses: Counter[str] = Counter()
+        self._recovering: set[str] = set()
+        """Sites that lost data, and have had link alerts since. A stale lookup does not oblige them to keep it."""
         self._unsweepable: set[Write] = set()
         """Writes on a rewound disk that recovery from an incomplete replica cannot remove."""
         self._views: dict[str, SiteView] = {name: {} for name in sites}
@@ -76,15 +71,16 @@ class Oracle:
         self._unchecked[site][item] = None
 
     def on_disk_rewound(self, site: str, saved_s: float) -> None:
-        """Allows the flows on a disk saved at `saved_s` to reappear, if a replica may be incomplete."""
-        if self._may_have_skipped_flows:
+        """Allows the flows on a disk saved at `saved_s` to reappear, if a replica of them is incomplete."""
+        if any(other.has_skipped_flows_of(site) for other in self._sites.values() if other.name != site):
             self._scheduler.count("recoveries that may revive flows because of a full table")
             writes = (write for item in self.items[ItemKind.FLOW].values() for write in item.writes.values())
             self._unsweepable = {write for write in writes if write.site == site and write.at_s <= saved_s}
 
     def on_data_lost(self, site: str) -> None:
         """Releases a site from its obligations. Its writes remain required only where another site has them."""
-        self.rewound.add(site)
+        self.data_losses[site] += 1
+        self._recovering.add(site)
         self._acknowledged[site].clear()
         for items in self.items.values():
             for item in items.values():
@@ -106,13 +102,11 @@ class Oracle:
         for item in unchecked | dict.fromkeys(changed):
             visible_version = view.get(item, 0)
             if violation := item.check(site.name, visible_version):
-                if item.writes.get(visible_version) in self._unsweepable or (
-                    not visible_version and self._awaits_successor(site, item)
-                ):
+                if item.writes.get(visible_version) in self._unsweepable:
                     item.known.pop(site.name)
                 else:
                     self.report(violation)
-            elif site.name not in self.rewound:
+            elif site.name not in self._recovering:
                 item.observe(site.name, visible_version)
         return view
 
@@ -133,13 +127,10 @@ class Oracle:
         """Checks every running site, including the guarantees implied by its health report."""
         for site in self._sites.values():
             if site.is_ready:
-                alerts = site.link_alerts()
-                if not alerts:
+                if not site.link_alerts():
+                    self._recovering.discard(site.name)
                     self._require_reported_lag(site)
-                flows = sum(item.kind is ItemKind.FLOW for item in self.check_site(site))
-                self._may_have_skipped_flows |= flows >= LINK_FLOWS_MAX or any(
-                    "new flows are skipped" in text for text in alerts
-                )
+                self.check_site(site)
 
     def _require_reported_lag(self, site: Site) -> None:
         self._scheduler.count("health reports checked")
@@ -154,20 +145,6 @@ class Oracle:
     def stored_flows(self) -> dict[Item, str]:
         """Returns each flow that was visible at some site at the last check, with the name of one such site."""
         return {item: name for name, view in self._views.items() for item in view if item.kind is ItemKind.FLOW}
-
-    def get_shown_version(self, site: str, item: Item) -> int:
-        """Returns the version of an item at the last check of a site, or 0 if it was absent."""
-        return self._views[site].get(item, 0)
-
-    def _awaits_successor(self, site: Site, item: Item) -> bool:
-        """Returns whether a site that lost data has replaced a flow's record, and is not yet linked to `site`, which
-        had that record from a third site (docs/internals/links.md, limits of recovery)."""
-        unreached = {link.datacenter for link in site.links() if link.state is not LinkState.LIVE} & self.rewound
-        known = max(item.known[site.name], key=lambda write: write.version)
-        return item.kind is ItemKind.FLOW and any(
-            write.site in unreached and known.site not in (site.name, write.site) and write.version > known.version
-            for write in item.writes.values()
-        )
 
     def find_sites_with(self, item: Item) -> list[str]:
         return [name for name, view in self._views.items() if item in view]

@@ -114,11 +114,6 @@ class FailoverScenario(Simulation):
         lost.replace_disk(plan.disk)
         lost.start()
         self.workload.restarted.add(lost.name)
-        fastest = {
-            name for name, offset_s in plan.clock_offsets_s.items() if offset_s == max(plan.clock_offsets_s.values())
-        }
-        if plan.disk is Disk.EMPTY and lost.name not in fastest:
-            self.workload.unknown_clocks = {lost.name: fastest}
         if plan.isolated_writes:
             self.workload.serving.append(lost.name)
         for delay_s, name in plan.reconnects:
@@ -129,7 +124,6 @@ class FailoverScenario(Simulation):
             self._set_wan_link(name, is_up=True)
         self.leases.stop_keepalives()
         self._run_traffic(2)
-        self.workload.unknown_clocks = {}
         self.workload.serving = list(plan.sites)
         self._run_traffic(2)
 

@@ -197,6 +197,10 @@ class Site:
         alerts = check_datacenter_links(self.links(), self._now_ms())
         return [alert.text for alert in alerts if alert.kind != "link-clock-skew"]
 
+    def has_skipped_flows_of(self, other: str) -> bool:
+        """Returns whether the replica of another site lacks flows, because the table was full."""
+        return self._host.node.state.describe_replica(other).incomplete
+
     # --- writes; each returns its log index
 
     def put_flows(self, records: Sequence[FlowRecord]) -> int:

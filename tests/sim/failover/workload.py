@@ -8,7 +8,6 @@ from typing import Final
 
 from rocinante.errors import ResourceExhausted
 from rocinante.flows import FlowRecord, FlowTuple, TcpState
-from rocinante.formats.datacenter_links import LinkState
 from tests.sim.failover.history import Evidence, Item, ItemKind, Violation, Write
 from tests.sim.failover.oracle import Oracle, SiteView
 from tests.sim.failover.plan import FLOWS_MAX, Plan
@@ -40,8 +39,6 @@ class Workload:
         """The sites that get traffic."""
         self.restarted: set[str] = set()
         """Sites that may not know the clocks of the others."""
-        self.unknown_clocks: dict[str, set[str]] = {}
-        """For a returning site with an empty disk and a slow clock, the sites with the fastest clock."""
         self._connections: dict[Item, str] = {}
         """Live connection → the site that handles it."""
         self._tuples: dict[Item, FlowTuple] = {}
@@ -176,7 +173,6 @@ class Workload:
         scheduler, kind, view = self._scheduler, items[0].kind, self._oracle.check_site(site)
         knows_clocks = not (self._has_skew and site.name in self.restarted)
         is_timed = kind is ItemKind.FLOW and knows_clocks
-        lacks_fastest_clock = self._lacks_fastest_clock(site)
         writes = {
             item: item.begin_write(site.name, scheduler.now, view.get(item, 0), is_end=is_end, is_timed=is_timed)
             for item in items
@@ -194,43 +190,19 @@ class Workload:
         scheduler.count(f"{kind}: {operation}", len(items))
         for item, write in writes.items():
             write.knows_clocks = knows_clocks
-            if kind is ItemKind.STICK and is_end and lacks_fastest_clock:  # T3 needs it
-                puts = [other for other in item.writes.values() if not other.is_end]
-                if any(put.site != site.name for put in puts):  # that site reissues the entry with its current data
-                    write.past -= {put.version for put in puts}
             self._oracle.record_acknowledgment(item, write)
         if kind is not ItemKind.KEY and self._random.random() < CONFIRM_PROBABILITY:
             other = self._random.choice([name for name in self._sites if name != site.name])
-            site.confirm(other, index, partial(self._on_confirmed, other, writes, other in self._oracle.rewound))
+            site.confirm(other, index, partial(self._on_confirmed, other, writes, self._oracle.data_losses[other]))
         return True
 
-    def _lacks_fastest_clock(self, site: Site) -> bool:
-        if not (fastest := self.unknown_clocks.get(site.name)):
-            return False
-        return not any(link.datacenter in fastest and link.state is LinkState.LIVE for link in site.links())
-
-    def _on_confirmed(self, other: str, writes: dict[Item, Write], was_rewound: bool) -> None:
-        if was_rewound != (other in self._oracle.rewound):
+    def _on_confirmed(self, other: str, writes: dict[Item, Write], data_losses: int) -> None:
+        if data_losses != self._oracle.data_losses[other]:
             return  # The site lost its disk while the confirmation was in transit.
         self._scheduler.count("writes confirmed", len(writes))
         for item, write in writes.items():
-            if self._awaits_origins_deletion(other, item, write):
-                continue
             item.known.get(other, {}).pop(write, None)  # A confirmation is the strongest evidence to report.
             self._oracle.require(other, item, write, Evidence.CONFIRMED)
-
-    def _awaits_origins_deletion(self, other: str, item: Item, write: Write) -> bool:
-        """Returns whether `other` may still show a deleted flow: a third site has written and since dropped the record
-        that it shows, and the link from that site is not live (docs/internals/links.md, limits of synchronization)."""
-        site = self._sites[other]
-        if not (item.kind is ItemKind.FLOW and write.is_end and site.is_ready):
-            return False
-        shown = item.writes.get(self._oracle.get_shown_version(other, item))
-        if shown is None or shown.site in (other, write.site) or shown.site in self._oracle.find_sites_with(item):
-            return False
-        return any(
-            link.datacenter == link.via == shown.site and link.state is not LinkState.LIVE for link in site.links()
-        )
 
     def _check_rejection(self, site: Site, items: list[Item], before: SiteView, error: ResourceExhausted) -> None:
         """Checks that a rejected request would have raised the number of distinct flows above `flows.max`."""
