@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import quote
 
+from rocinante.cli.backup_secrets import Files, get_archive_path, write_archive
 from rocinante.cli.output import print_error
 from rocinante.errors import FailedPrecondition
 from rocinante.formats.backup_history import BackupRecord, read_history, write_history
@@ -45,16 +46,19 @@ class BackupDirectory:
                 "free up space or use another disk. No backup was deleted"
             )
 
-    def add_backup(self, file: Path, saved: SavedSnapshot) -> None:
-        """Verifies a new backup and records it in the history. If either step fails, deletes the file and raises
-        FailedPrecondition or OSError."""
+    def add_backup(self, file: Path, saved: SavedSnapshot, host_files: Files) -> None:
+        """Verifies a new backup, writes its secrets and records it in the history. If a step fails, deletes the files
+        and raises FailedPrecondition or OSError."""
         try:
             _verify_backup(file, saved)
+            if host_files:
+                write_archive(file, host_files)
             record = BackupRecord(str(file), saved.cluster, saved.datacenter, saved.digest, saved.taken_ms)
             self._history.backups.append(record)
             write_history(self._history_file, self._history)
         except FailedPrecondition, OSError:
             file.unlink(missing_ok=True)
+            get_archive_path(file).unlink(missing_ok=True)
             raise
 
     def prune(self, newest: SavedSnapshot, keep: int) -> list[str]:
@@ -65,6 +69,7 @@ class BackupDirectory:
         complete = [record for record in local_records if _is_backup_complete(record)]
         deleted = [record.path for record in complete[:-keep]]
         for path in deleted:
+            get_archive_path(Path(path)).unlink(missing_ok=True)
             Path(path).unlink()
         dropped_records = set(local_records) - set(complete[-keep:])
         self._history.backups = [record for record in self._history.backups if record not in dropped_records]

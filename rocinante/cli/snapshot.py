@@ -13,7 +13,16 @@ lazy from collections.abc import Callable
 
 import typer
 
+from rocinante.cli import credentials
 from rocinante.cli.backup_directory import open_backup_directory
+from rocinante.cli.backup_secrets import (
+    Files,
+    SecretsSource,
+    install_secrets,
+    plan_secrets,
+    provide_yaml,
+    read_host_files,
+)
 from rocinante.cli.backup_source import BackupSource, select_backup_source
 from rocinante.cli.common import (
     CliSettings,
@@ -42,6 +51,7 @@ lazy from rocinante.client import Client
 lazy from rocinante.config import ClusterConfig, NodeConfig, StorageEngine, load_config
 lazy from rocinante.server.node.persistence.data_directory import choose_restore_target
 lazy from rocinante.server.node.restore import (
+    choose_index_offset,
     create_data_directories,
     is_missing_or_empty,
     load_snapshot_state,
@@ -213,6 +223,9 @@ def create_backup(
     rocinante-backup.timer runs this command. It reads the state as `snapshot save` does. It
     deletes only files that it wrote, and deletes no old backups after a failure.
 
+    On a node's host, it also writes NAME.snap.secrets.tar with the YAML, the secret and the access file, so that the
+    two files can rebuild the cluster. Keep the directory as private as the secret.
+
     JSON output: the fields of `snapshot save`, and `deleted` with the paths of pruned backups."""
     cli_settings = get_settings(ctx)
     min_free_bytes = _default_min_free_bytes(cli_settings) if min_free_mib is None else min_free_mib * MIB
@@ -225,11 +238,24 @@ def create_backup(
             with exit_on_sigterm(), SnapshotWriter(file) as writer:
                 state = _download_snapshot(client, source, file, writer, backups.check_free_space)
                 saved = writer.finish(status.cluster, status.datacenter, *state.position, status.lineage)
-        backups.add_backup(file, saved)
+        backups.add_backup(file, saved, _read_cluster_files(cli_settings, saved))
         deleted = backups.prune(saved, keep)
     counts = _count_snapshot_contents(state)
     lines = [f"saved to {_format_snapshot_summary(file, saved, counts)}", *(f"deleted {path}" for path in deleted)]
     print_result(ctx, {"path": os.fspath(file), **asdict(saved), **counts, "deleted": deleted}, lines)
+
+
+def _read_cluster_files(cli_settings: CliSettings, saved: SavedSnapshot) -> Files:
+    """Returns this host's YAML and secrets if they belong to the saved cluster. Otherwise prints a warning."""
+    try:
+        config = credentials.load_node_config(cli_settings.config)
+        if config and (config.name, config.datacenter) == (saved.cluster, saved.datacenter):
+            return read_host_files(cli_settings.config or credentials.LOCAL_CONFIG_FILE, config)
+        reason = "this host does not have the cluster's YAML"
+    except (ConfigError, OSError) as error:
+        reason = str(error)
+    print_error(f"warning: the backup lacks the YAML, the secret and the callers: {reason}")
+    return {}
 
 
 def _default_min_free_bytes(cli_settings: CliSettings) -> int:
@@ -273,7 +299,7 @@ SkipOption = Annotated[
     int,
     option(
         "--skip N",
-        "Number of revisions and log indexes to skip. Must exceed the number that the old cluster used after the "
+        "Number of revisions to skip. Must exceed the number that the old cluster used after the "
         "snapshot was saved, so that none is reused.",
         min=0,
         max=2**62,
@@ -297,6 +323,14 @@ def restore_snapshot(
     data_dir: NewDirectoryOption = None,
     skip: SkipOption = RESTORE_SKIP,
     force: Annotated[bool, option("--force", "Move an existing data directory aside. It is never deleted.")] = False,
+    secrets_source: Annotated[
+        SecretsSource | None,
+        option(
+            "--secrets SOURCE",
+            "backup: install the YAML, secret and callers from FILE.secrets.tar. host: keep this host's. Required only "
+            "if the host's files would lock out the callers of the saved cluster.",
+        ),
+    ] = None,
 ) -> None:
     """Create the data directories of a new cluster from a snapshot file.
 
@@ -307,6 +341,7 @@ def restore_snapshot(
     JSON output: the fields of `snapshot save` without `path`, and `{paths, moved, cluster_id}`. `lineage` is the new
     one."""
     saved = read_header(file)
+    provide_yaml(config, file, saved, secrets_source)
     cluster_config, nodes = _select_nodes_to_restore(config, name)
     new_lineage = _resolve_lineage_id(
         lineage, saved, is_single_host=name is None or len(cluster_config.controllers) == 1
@@ -321,10 +356,14 @@ def restore_snapshot(
     }
     if not force:
         _check_directories_empty(directories.values())
+    new_files = plan_secrets(config, cluster_config, file, saved, secrets_source)
     with temporary_key_store_factory(directories[nodes[0]]) as keys:
         state = _load_and_verify_state(read_content(file, saved), saved.bytes, str(file), saved, keys)
         counts = _count_snapshot_contents(state)
-        state.advance_index_and_revision(skip, skip)
+        if users := ", ".join(state.auth_store.users):
+            print_error(f"warning: these etcd users get the passwords and roles that they had in the backup: {users}")
+        install_secrets(config, cluster_config, new_files, new_lineage)
+        state.advance_index_and_revision(skip + choose_index_offset(new_lineage), skip)
         moved = create_data_directories(directories, cluster_config, state, new_lineage, saved.digest)
     cluster_id = format_id(cluster_config.cluster_id(new_lineage))
     paths, moved_paths = (list(map(os.fspath, path_group)) for path_group in (directories.values(), moved))

@@ -45,7 +45,7 @@ _SECTIONS: Final[dict[str, type]] = {
 _CLUSTER_KEYS: Final = ("name", "datacenter", "controllers", *_SECTIONS, "datacenters")
 _NODE_KEYS: Final = ("name", "address", "port", "rest", "wwwroot", "listen")
 _DATACENTER_KEYS: Final = ("name", "controllers", "tokenFile")
-_DEFAULT_ACCESS_FILE: Final = "access.yaml"
+DEFAULT_ACCESS_FILE: Final = "access.yaml"
 _ENDPOINT_KEYS: Final = ("address", "port")
 UNQUOTED_IPV6_HINT: Final = 'put an IPv6 address and its port in quotes, such as "[2001:db8::5]:8000"'
 _UNQUOTED_IPV6_PATTERN: Final = r"(?<![^\s\[,])\[[0-9A-Fa-f]{0,4}:[0-9A-Fa-f:.]{1,44}\]:\d"
@@ -230,7 +230,7 @@ def _add_default_files(auth: model.AuthOptions, path: Path) -> model.AuthOptions
     if auth.secret_file == model.NO_FILE and os.path.lexists(secret := default_secret_file(path)):
         auth = dataclasses.replace(auth, secret_file=secret)
     if auth.secret_file != model.NO_FILE and auth.access_file == model.NO_FILE:
-        access_file = auth.secret_file.with_name(_DEFAULT_ACCESS_FILE)
+        access_file = auth.secret_file.with_name(DEFAULT_ACCESS_FILE)
         return dataclasses.replace(auth, access_file=access_file) if os.path.lexists(access_file) else auth
     return auth
 
