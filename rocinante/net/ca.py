@@ -5,7 +5,7 @@ Generated keys use the P-256 curve. Files are written atomically, and private ke
 import re
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -69,6 +69,26 @@ def find_key_pair(certificates: Sequence[x509.Certificate], content: bytes) -> C
         if certificate.public_key() == key.public_key():
             return CertificateKeyPair(certificate, key)
     raise ValueError("has no CA certificate for its first key")
+
+
+def constrain_cas(certificates: Sequence[x509.Certificate], content: bytes, names: Sequence[str]) -> bytes:
+    """Returns, in PEM format, a twin of each CA whose key is in the PEM text `content`. It verifies the same server
+    certificates, but only for these host names and IP addresses (RFC 5280, 4.2.1.10). Raises ValueError."""
+    hosts = dict.fromkeys(name.removeprefix("*.") for name in names if not is_ip(name))
+    permitted: list[x509.GeneralName] = [x509.IPAddress(ip_network(name)) for name in names if is_ip(name)]
+    permitted += map(x509.DNSName, hosts)
+    # A permitted name includes its subdomains, which for a node called `app` would be a whole top-level domain.
+    leaves = [host for host in hosts if not any(name.endswith(f".{host}") for name in names)]
+    constraints = x509.NameConstraints(permitted, [x509.DNSName(f".{host}") for host in leaves] or None)
+    twins = []
+    for block in _PEM_KEY.findall(content):
+        certificate, key = find_key_pair(certificates, block)
+        days = (certificate.not_valid_after_utc - datetime.now(UTC)).days
+        builder = _new_certificate_builder(certificate.subject, certificate.subject, key, days, is_ca=True)
+        builder = builder.add_extension(constraints, critical=True)
+        builder = builder.add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
+        twins.append(builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    return b"".join(twins)
 
 
 def create_ca(directory: Path, name: str, days: int = VALIDITY_DAYS) -> Path:

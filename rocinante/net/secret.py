@@ -27,6 +27,7 @@ lazy from rocinante.net import ca
 SECRET_SUFFIX: Final = ".secret"
 """Replaces the suffix of the cluster YAML in the default path of its secret."""
 _CERTIFICATE_DAYS: Final = 397
+_NODE_NAME: Final = "rocinante-node"
 _HEADER: Final = "# The secret of a Rocinante cluster. It grants full access, so copy it only to the nodes.\n"
 
 
@@ -62,9 +63,20 @@ class SecretTlsFiles(TlsFiles):
             issuer = ca.find_key_pair(trusted, content)
         except ValueError as error:
             raise ConfigError([f"{path}: {error}: copy the whole file from another node"]) from None
-        issued = ca.generate_certificate(issuer, "rocinante-node", self.names, _CERTIFICATE_DAYS)
+        issued = ca.generate_certificate(issuer, _NODE_NAME, self.names, _CERTIFICATE_DAYS)
         authority = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in trusted)
         return TlsFileContents(authority, issued.certificate_pem, issued.key_pem)
+
+    def create_browser_authority(self) -> str:
+        """Returns the CAs in PEM format, limited to the names of the nodes. Unlike those of the secret, a browser can
+        trust them without letting a holder of the secret impersonate other sites. Raises ConfigError."""
+        path = self.authority
+        assert isinstance(path, Path)
+        content = read_private_file(path).encode()
+        try:
+            return ca.constrain_cas(read_certificates(content, path), content, (_NODE_NAME, *self.names)).decode()
+        except ValueError as error:
+            raise ConfigError([f"{path}: {error}: copy the whole file from another node"]) from None
 
     def stat_files(self) -> tuple[object, ...]:
         return *TlsFiles.stat_files(self), self.names

@@ -42,6 +42,8 @@ class _TlsContexts:
     server: ssl.SSLContext | None = None
     """The server context for gRPC."""
     web: ssl.SSLContext | None = None
+    token_web: ssl.SSLContext | None = None
+    """Like `web`, but requests no client certificate."""
     ends_s: float = 0.0
     authority_ends_s: float = 0.0
 
@@ -54,16 +56,20 @@ def _load_contexts(files: TlsFiles) -> _TlsContexts:
     )
     if files.certificate is None:
         return _TlsContexts(stamps, time.time(), parts, client, web_client)
-    server, web = (
-        create_ssl_context(ssl.PROTOCOL_TLS_SERVER, files, parts, alpn_protocol) for alpn_protocol in ("h2", "http/1.1")
+    server, web, token_web = (
+        create_ssl_context(ssl.PROTOCOL_TLS_SERVER, files, parts, alpn_protocol)
+        for alpn_protocol in ("h2", "http/1.1", "http/1.1")
     )
+    token_web.verify_mode = ssl.CERT_NONE
     chain = read_certificates(parts.certificate, files.certificate)
     trusted = read_certificates(parts.authority, files.authority)
     ends_s = chain[0].not_valid_after_utc.timestamp()
     if files.stat_files() != stamps:
         raise ConfigError([f"{files.certificate}: changed while it was being read"])
     authority_ends_s = ca_expiry_time(chain, trusted)
-    return _TlsContexts(stamps, time.time(), parts, client, web_client, server, web, ends_s, authority_ends_s)
+    return _TlsContexts(
+        stamps, time.time(), parts, client, web_client, server, web, token_web, ends_s, authority_ends_s
+    )
 
 
 class TlsManager:
@@ -74,7 +80,6 @@ class TlsManager:
     web_client: ssl.SSLContext
     server: ssl.SSLContext
     """The server context for gRPC. This and `web` exist only if a certificate is configured."""
-    web: ssl.SSLContext
     ends_s: float
     """Expiry of the certificate, in Unix time."""
     authority_ends_s: float
@@ -89,6 +94,8 @@ class TlsManager:
         self.allow_plaintext = allow_plaintext
         self.withholds_token_in_plaintext = False
         """Whether calls to a node without TLS carry no token, because such a node admits anonymous callers."""
+        self.has_certificate_callers = False
+        """Whether the access file identifies a caller by its certificate."""
         self._current = _load_contexts(files)
         self._reload_error = ""
         self._verification_error = ""
@@ -106,6 +113,15 @@ class TlsManager:
     def __getattr__(self, name: str) -> Any:
         """Delegates the attributes declared on the class to the current contexts."""
         return getattr(self._current, name)
+
+    @property
+    def web(self) -> ssl.SSLContext:
+        """The server context for REST. It requests a client certificate only if the cluster uses them, because a
+        browser would offer unrelated ones, with which the handshake fails."""
+        uses_certificates = self.has_certificate_callers or self.files.requires_peer_certificates
+        context = self._current.web if uses_certificates else self._current.token_web
+        assert context is not None
+        return context
 
     def _describe_tls_error(self, contexts: _TlsContexts) -> str:
         if not self._address or contexts.server is None:
@@ -141,13 +157,13 @@ class TlsManager:
     def alarms(self) -> tuple[str, ...]:
         """Alarm messages about rejected, untrusted, expired or expiring certificates."""
         messages = (
-            [f"{Alarm.CERTIFICATE_REFUSED}, the previous certificates stay in use: {self._reload_error}"]
+            [Alarm.CERTIFICATE_REFUSED.describe(f", the previous certificates stay in use: {self._reload_error}")]
             if self._reload_error
             else []
         )
         expiry_alarms = self.expiry_alarms(time.time())
         if self._verification_error and self.ends_s > time.time():
-            messages.append(f"{Alarm.CERTIFICATE_UNTRUSTED}: {self._verification_error}")
+            messages.append(Alarm.CERTIFICATE_UNTRUSTED.describe(f": {self._verification_error}"))
         return (*messages, *expiry_alarms)
 
     @property
@@ -156,7 +172,7 @@ class TlsManager:
         if self.allow_plaintext:
             return ""
         expired = (Alarm.CERTIFICATE_EXPIRED, Alarm.AUTHORITY_EXPIRED)
-        return next((alarm for alarm in self.expiry_alarms(time.time()) if Alarm.from_message(alarm) in expired), "")
+        return next((alarm for alarm in self.expiry_alarms(time.time()) if Alarm.of(alarm) in expired), "")
 
     def expiry_alarms(self, now_s: float) -> tuple[str, ...]:
         """Returns an alarm message each for the certificate and its CA if it has expired or expires soon."""
@@ -175,8 +191,8 @@ class TlsManager:
 def _format_expiry_alarm(expired: Alarm, expiring: Alarm, path: object, ends_s: float, now_s: float) -> str:
     remaining_s = ends_s - now_s
     if remaining_s <= 0:
-        return f"{expired}: {path} was valid until {format_utc_time(ends_s)}"
-    return f"{expiring} {int(remaining_s / _DAY_S)} days: {path} is valid until {format_utc_time(ends_s)}"
+        return expired.describe(f": {path} was valid until {format_utc_time(ends_s)}")
+    return expiring.describe(f" {int(remaining_s / _DAY_S)} days: {path} is valid until {format_utc_time(ends_s)}")
 
 
 def handshake_error(server: ssl.SSLContext, client: ssl.SSLContext, address: str) -> str:

@@ -74,6 +74,11 @@ def attach_authorities(token: str, authorities: Sequence[bytes]) -> str:
     return ".".join([strip_authorities(token), *encoded]) if encoded else token
 
 
+def replace_authorities(text: str, authorities: Sequence[bytes]) -> tuple[str, int]:
+    """Returns a text in which the tokens that carry CAs carry these instead, and the number of those tokens."""
+    return re.subn(rf"(?:{re.escape(_AUTHORITY_START)}[\w-]+)+", attach_authorities("", authorities), text)
+
+
 def split_token(text: str) -> TokenParts:
     """Validates a token, which may be empty, and splits it. Raises InvalidArgument, which does not include it."""
     token = strip_authorities(text)

@@ -10,7 +10,8 @@ from rocinante.client import Client
 from rocinante.client.rest import RestClient
 from rocinante.errors import InvalidArgument, PermissionDenied, Unauthenticated, Unavailable
 from rocinante.net.secret import create_secret
-from rocinante.net.tokens import bearer_header, read_client_token
+from rocinante.net.tls import read_authorities
+from rocinante.net.tokens import attach_authorities, bearer_header, read_client_token, split_token
 from tests.integration.node.helpers import FAST_TIMERS, are_connected, background_writes, install_secret, reload_config
 from tests.integration.tls.helpers import issue_token, run_command
 from tests.support.cluster import Cluster, allow_anonymous
@@ -73,6 +74,19 @@ def test_plaintext_and_foreign_tokens_are_refused(cluster, token, tmp_path):
         client.kv.get("a")
 
 
+def test_trust_changes_only_the_authorities_in_a_file(token, tmp_path):
+    (ca := tmp_path / "new.secret").write_text(create_secret())
+    (file := tmp_path / "agents.env").write_bytes(
+        text := f'# caf\xe9\r\nROCINANTE_TOKEN="{token}"\r\n'.encode("latin-1")
+    )
+    file.chmod(0o640)
+    assert run_command("secret", "trust", ca, file).returncode == 0
+    assert file.read_bytes() == text.replace(token.encode(), attach_authorities(token, read_authorities(ca)).encode())
+    assert file.stat().st_mode & 0o777 == 0o640
+    assert "has no token that carries a CA" in run_command("secret", "trust", ca, ca).stderr
+    assert run_command("secret", "trust", file, file).returncode != 0, "a file without a CA removes none"
+
+
 def test_added_name_is_certified_and_allowed_after_a_reload(cluster, token):
     def request():
         with httpx.Client(verify=cluster.nodes[1].tls, headers=bearer_header(token), trust_env=False) as http:
@@ -95,6 +109,11 @@ def test_open_cluster_is_secured_and_its_secret_replaced_under_writes(tmp_path):
         cluster.wait_until(lambda: are_connected(cluster), "all peers are connected")
         return token
 
+    def trust_current_authorities():
+        (ca := tmp_path / "ca.crt").write_text(run_command("--config", cluster.config, "secret", "ca").stdout)
+        assert run_command("secret", "trust", ca, tmp_path / "app.token").returncode == 0
+        return read_client_token(tmp_path / "app.token")
+
     with Cluster(tmp_path, timers=FAST_TIMERS) as cluster:
         cluster.start()
         cluster.wait_leader()
@@ -114,14 +133,13 @@ def test_open_cluster_is_secured_and_its_secret_replaced_under_writes(tmp_path):
             with Client(cluster.endpoints()) as anonymous, pytest.raises(Unauthenticated):
                 anonymous.kv.get("a")
             reload_all(old + new)
-        extend = "access", "token", "app", "--of", tmp_path / "app.token", "--save", tmp_path / "both.token"
-        assert run_command("--config", cluster.config, *extend).returncode == 0
-        client = Client(cluster.endpoints(), token=read_client_token(tmp_path / "both.token"))
+        client = Client(cluster.endpoints(), token=trust_current_authorities())
         with client, background_writes(client, "rotated"):
             reload_all(new + old)
             reload_all(new)
             cluster.restart(cluster.wait_leader())
         secret = cluster.config.with_suffix(".secret")
+        assert split_token(trust_current_authorities()).authorities == read_authorities(secret)
         with Client(cluster.endpoints(), token=old_token, cacert=secret) as client, pytest.raises(Unauthenticated):
             client.kv.get("a")
 
