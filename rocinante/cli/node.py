@@ -21,11 +21,12 @@ from rocinante.errors import EXIT_USAGE, ConfigError
 from rocinante.identity import format_endpoint, format_id, server_id
 from rocinante.version import DATA_FORMAT, PROTOCOL_VERSION, __version__
 lazy from rocinante.config import load_config
-lazy from rocinante.config.external_checks import check_tls_files, resolve_host_names
+lazy from rocinante.config.external_checks import check_audit_file, check_tls_files, resolve_host_names
 lazy from rocinante.config.parsers import parse_listen_addresses
 lazy from rocinante.net import http2
 lazy from rocinante.server.auth.config_checks import check_access_config
-lazy from rocinante.server.daemon.main import run
+lazy from rocinante.server.daemon.data_check import check_data_directories
+lazy from rocinante.server.daemon.main import NodeOptions, run
 
 app = typer.Typer()
 
@@ -76,6 +77,7 @@ def run_node(
             envvar="ROCINANTE_LISTEN",
         ),
     ] = "",
+    is_supervised: Annotated[bool, typer.Option("--supervised", hidden=True)] = False,
 ) -> None:
     """Run a cluster node.
 
@@ -91,7 +93,7 @@ def run_node(
         addresses = parse_listen_addresses(listen.split(",")) if listen.strip() else ()
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="'--listen'") from None
-    raise SystemExit(run(config, name or None, data_dir, join=join, listen=addresses))
+    raise SystemExit(run(config, NodeOptions(name or None, data_dir, join, addresses, is_supervised)))
 
 
 @subcommand(app, "version", "rocinante version", "rocinante version -o json", cls=OfflineCliCommand)
@@ -167,12 +169,16 @@ def check_config(ctx: typer.Context, file: Annotated[Path, argument("FILE", "Clu
     """Validate a cluster configuration file. Print each error with its line number and key.
 
     The exit status is 2 if there are errors. On a cluster host, the secret, access files and certificates are also
-    checked. Host names are resolved, and a name that does not resolve produces a warning.
+    checked, and so is the data of its nodes, which fixes the cluster's name, the datacenter and their addresses. Host
+    names are resolved, and a name that does not resolve produces a warning.
 
     JSON output: `{valid, problems, warnings}`, and for a valid file `{cluster, datacenter, controllers}`."""
     try:
         cluster_config, warnings = load_config(file)
         warnings += check_access_config(file, cluster_config) + check_tls_files(file, cluster_config)
+        warnings += check_audit_file(file, cluster_config)
+        is_read_by_units = file.resolve() == credentials.LOCAL_CONFIG_FILE.resolve()
+        warnings += check_data_directories(file, cluster_config, is_read_by_units=is_read_by_units)
         names, dns_warnings = resolve_host_names(file, cluster_config)
         warnings += dns_warnings
     except ConfigError as error:

@@ -16,7 +16,7 @@ from typing import Final
 
 from rocinante.config import constants
 from rocinante.config.load import option_location
-from rocinante.config.model import ClusterConfig, NodeConfig
+from rocinante.config.model import NO_FILE, ClusterConfig, NodeConfig
 from rocinante.config.node_lock import is_local_address, local_node_addresses
 from rocinante.errors import ConfigError
 from rocinante.identity import format_endpoint, is_ip, is_loopback, split_endpoint
@@ -26,6 +26,8 @@ from rocinante.net.tokens import read_tokens
 
 SERVICE_USER: Final = "rocinante"
 """The user that the systemd unit runs as."""
+_LOG_DIRECTORY: Final = Path("/var/log/rocinante")
+"""The directory that the systemd unit creates for the audit log."""
 _FILES_PREPARED_BY_UNIT: Final = (Path("/etc/rocinante/rocinante.secret"), Path("/etc/rocinante/access.yaml"))
 """The files that the systemd unit makes readable for that user before a start or a reload."""
 
@@ -57,6 +59,21 @@ def check_referenced_file(
     except ConfigError as config_error:
         raise ConfigError([f"{location}: {problem}" for problem in config_error.problems]) from None
     return _check_service_user_access(location, file)
+
+
+def check_audit_file(path: Path, config: ClusterConfig) -> list[str]:
+    """Returns warnings. Raises ConfigError if a node on this host could not write its audit log."""
+    file = config.auth.audit_file
+    if file == NO_FILE or (file.parent == _LOG_DIRECTORY and not _LOG_DIRECTORY.exists()):
+        return []
+    is_file = file.parent.is_dir() and not file.is_dir()
+    if is_file and os.access(file if file.exists() else file.parent, os.W_OK):
+        return []
+    message = f"{option_location(path, 'auth', 'auditFile')}: {file} cannot be written"
+    has_node_rights = os.geteuid() == 0 or os.environ.get("USER") == SERVICE_USER
+    if has_node_rights and local_node_addresses(config):
+        raise ConfigError([f"{message}: use a file in {_LOG_DIRECTORY}"])
+    return [f"{message} by the current user on this host"]
 
 
 def check_tls_files(path: Path, config: ClusterConfig) -> list[str]:

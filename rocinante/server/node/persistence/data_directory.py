@@ -52,14 +52,14 @@ class _NodeDataDirectory(NamedTuple):
 
 
 def resolve_data_directory(
-    config: ClusterConfig, node: NodeConfig, requested: Path | None = None
+    config: ClusterConfig, node: NodeConfig, requested: Path | None = None, *, is_dry_run: bool = False
 ) -> DataDirectoryChoice:
     """Returns the data directory for this node, moving its data there if necessary. `requested` is the value of
-    `--data-dir`.
+    `--data-dir`. A dry run returns the directory that has the data now.
 
     Raises `DataDirectoryError`, whose message includes the remedy, if it is ambiguous which data belongs to the node or
     if another node's data occupies the directory. Also raises `StorageError`."""
-    if requested is not None:
+    if requested is not None and not is_dry_run:
         _warn_about_override(config, requested)
     if requested is not None and requested.name not in _valid_directory_names(config, node.name):
         return DataDirectoryChoice(requested, is_named_after_node=False)
@@ -69,12 +69,16 @@ def resolve_data_directory(
         return DataDirectoryChoice(target)
     if (existing := find_data_directory(config, node, target.parent)) is not None:
         has_valid_name = requested is None and existing.name in _valid_directory_names(config, node.name)
-        return DataDirectoryChoice(existing if has_valid_name else _move_directory(existing, target, node))
+        return DataDirectoryChoice(
+            existing if has_valid_name or is_dry_run else _move_directory(existing, target, node)
+        )
     if requested is None:
         _check_default_location(config, node, target)
     if identity is not None and identity.cluster_id == config.cluster_id(identity.lineage):
         return DataDirectoryChoice(_resolve_directory_conflict(config, node, target, identity))
-    if identity is None:  # otherwise it holds another cluster's data, which the node rejects on opening it
+    if (
+        identity is None and not is_dry_run
+    ):  # otherwise it holds another cluster's data, which the node rejects on opening it
         _warn_about_unused_data(config, node, target)
     return DataDirectoryChoice(target)
 
