@@ -12,6 +12,8 @@ import re
 from enum import StrEnum
 from typing import Final
 
+from rocinante.coded_text import CodedText, get_code
+
 # Prefixes of error messages
 
 NOT_READY: Final = "not ready"
@@ -44,16 +46,9 @@ ALREADY_VOTER: Final = "is a voter already"
 # Parts of `not_ready_reason` in a node's status
 
 STARTING: Final = "starting"
-"""Prefix of the reason while a node is starting. The health check reports a warning instead of a failure."""
+"""Prefix of the reason while a node is starting."""
 GRPC_DISABLED: Final = "gRPC is switched off"
 REMOVED: Final = "removed from the cluster"
-"""The Kubernetes pod supervisor detects the removal of its node by this substring."""
-
-# Substrings of the reason why a node cannot connect to a peer, which its alert about that peer includes
-
-PEER_REJECTS: Final = "it rejects this node"
-"""The peer is running and has rejected the connection. Its reason follows."""
-DIFFERENT_DATA: Final = "the two nodes have the data of different clusters"
 
 # Prefixes of events
 
@@ -62,7 +57,7 @@ ALARM_OVER: Final = "over: "
 
 
 class Alarm(StrEnum):
-    """The prefixes of a node's alarms. The status reports an alarm as plain text, and its prefix identifies it."""
+    """The kinds of a node's alarms. The values are the prefixes of their messages."""
 
     DISK_STALLED = "the disk has stalled"
     STALLED = "the node has stalled"
@@ -92,37 +87,25 @@ class Alarm(StrEnum):
     CERTIFICATE_EXPIRING = "the certificate ends in"
     AUTHORITY_EXPIRING = "the authority ends in"
 
-    @classmethod
-    def from_message(cls, text: str) -> Alarm | None:
-        """Returns the alarm that `text` begins with, or None if it is unknown."""
-        return next((alarm for alarm in cls if text.startswith(alarm)), None)
+    @property
+    def code(self) -> str:
+        return self.name.lower().replace("_", "-")
 
-
-class NotReadyCause(StrEnum):
-    """The causes in a status's `not_ready_reason` that programs react to."""
-
-    NODE_STARTING = STARTING
-    NODE_DISABLED = GRPC_DISABLED
-    NODE_REMOVED = REMOVED
+    def describe(self, rest: str) -> CodedText:
+        """Returns the message of this alarm, in which `rest` follows the prefix."""
+        return CodedText(self.code, f"{self}{rest}")
 
     @classmethod
-    def from_message(cls, text: str) -> NotReadyCause | None:
-        """Returns the cause that `text` describes, or None for any other."""
-        if REMOVED in text:
-            return cls.NODE_REMOVED
-        return next((cause for cause in cls if text.startswith(cause)), None)
+    def of(cls, message: str) -> Alarm | None:
+        """Returns the alarm whose code a message has, or None."""
+        return cls.__members__.get(get_code(message).upper().replace("-", "_"))
 
 
-class PeerRejection(StrEnum):
-    """The reasons for which a running peer rejects a node, as far as their remedies differ."""
-
-    DATA_DIFFERS = DIFFERENT_DATA
-    OTHER = PEER_REJECTS
-
-    @classmethod
-    def from_message(cls, text: str) -> PeerRejection | None:
-        """Returns the rejection that `text` describes, or None if it describes none."""
-        return next((rejection for rejection in cls if rejection in text), None)
+NODE_STARTING: Final = CodedText("starting", f"{STARTING}: replaying the log")
+NODE_STOPPING: Final = CodedText("stopping", "the node is stopping")
+NODE_DISABLED: Final = CodedText("disabled", GRPC_DISABLED)
+NODE_REMOVED: Final = CodedText("removed", f"the node was {REMOVED}")
+"""These four are the values of `not_ready_reason` that are not alarms."""
 
 
 def infer_reason(code: str, message: str) -> str:

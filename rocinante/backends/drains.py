@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import islice
 from typing import NamedTuple
@@ -10,6 +10,7 @@ from typing import NamedTuple
 from rocinante.backends import constants
 from rocinante.backends.evidence import BackendUse, ServiceEvidence
 from rocinante.backends.votes import Loss
+from rocinante.coded_text import CodedText
 from rocinante.formats.backends import (
     BackendHealth,
     BackendState,
@@ -54,17 +55,17 @@ def judge_drain(
     keeps_sessions = backend.state is not BackendState.DISABLED and loss is Loss.NONE
     connections = sum(item.connections for item in use.connections)
     is_count_known = use.is_complete and is_confirmed
-    waiting_for = list(abridge(use.unknown, constants.USAGE_LISTED_MAX))
+    waiting_for = [CodedText("connections-unknown", text) for text in abridge(use.unknown, constants.USAGE_LISTED_MAX)]
     if connections and not is_count_known:
-        waiting_for.append(
-            f"at least {connections:,} {'connection is' if connections == 1 else 'connections are'} open"
-        )
+        subject = "connection is" if connections == 1 else "connections are"
+        waiting_for.append(CodedText("connections-open", f"at least {connections:,} {subject} open"))
     if keeps_sessions:
-        waiting_for += sessions.unknown
+        waiting_for += [CodedText("sessions-unknown", text) for text in sessions.unknown]
         if use.awaiting:
-            waiting_for.append(f"recent first visitors may still return ({use.awaiting})")
+            waiting_for.append(CodedText("first-visitors", f"recent first visitors may still return ({use.awaiting})"))
         if use.reported_ms < expired_ms:
-            waiting_for.append("not all balancers have reported since the last session expired")
+            text = "not all balancers have reported since the last session expired"
+            waiting_for.append(CodedText("reports-pending", text))
     is_idle = is_count_known and use.idle_s is not None and use.idle_s >= use.ttl_s
     idle_connections = connections if is_idle else 0
     is_unused = not (waiting_for or connections > idle_connections or (keeps_sessions and sessions.total))
@@ -76,13 +77,20 @@ def judge_drain(
         backend,
         connections=connections if is_count_known else None,
         remaining=tuple(remaining[: constants.USAGE_LISTED_MAX]),
-        waiting_for=() if is_dead else tuple(waiting_for),
         safe_to_stop=is_confirmed and (is_unused or is_dead),
         idle_ms=1000 * use.idle_s if is_count_known and use.idle_s is not None else None,
         idle_connections=idle_connections,
     )
-    note = _describe_idle_wait(result, use.ttl_s)
-    return replace(result, waiting_for=(*result.waiting_for, note)) if note else result
+    if is_dead:
+        waiting_for = []
+    if note := _describe_idle_wait(result, use.ttl_s):
+        waiting_for.append(CodedText("connections-idle", note))
+    return _add_waits(result, waiting_for)
+
+
+def _add_waits(backend: BackendStatus, causes: Sequence[CodedText]) -> BackendStatus:
+    codes = (*backend.waiting_codes, *(cause.code for cause in causes))
+    return replace(backend, waiting_for=(*backend.waiting_for, *causes), waiting_codes=codes)
 
 
 def _describe_idle_wait(backend: BackendStatus, ttl_s: float) -> str:
@@ -125,7 +133,7 @@ def judge_unknown_port(backend: BackendStatus, others: Iterable[BackendStatus]) 
     only if `others`, the service's backends on the same host, are."""
     if busy := next((other for other in others if not other.safe_to_stop), None):
         cause = f"the service does not have this port, and {busy.address} may have users: check the port"
-        return replace(backend, safe_to_stop=False, waiting_for=(*backend.waiting_for, cause))
+        return _add_waits(replace(backend, safe_to_stop=False), [CodedText("port-unknown", cause)])
     return backend
 
 

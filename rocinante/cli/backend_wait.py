@@ -1,13 +1,15 @@
 """The `--wait` of `rocinante backend drain` and `enable`. The nodes decide what is safe; this polls and reports."""
 
 import math
-import re
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import starmap, zip_longest
 from typing import Final, NamedTuple
 
 from rocinante.cli.common import ConditionNotMet
 from rocinante.cli.output import has_json_errors, print_error
+from rocinante.coded_text import CodedText, get_code
 from rocinante.errors import OutcomeUnknown, Reason, Unavailable
 from rocinante.formats.backends import (
     BackendChange,
@@ -23,10 +25,7 @@ lazy from rocinante.client import Client
 
 POLL_INTERVAL_S: Final = 1.0
 _REPEAT_INTERVAL_S: Final = 60.0
-_VOLATILE: Final = re.compile(
-    r"(?:for|by|least) \d+ (?:ms|s|min|h|d)\b|before [-\d :]+$|^(?:at least |the remaining )?[\d,]+ \w+"
-)
-"""The ages, times and counts in a cause. A line that differs only in them is repeated after `_REPEAT_INTERVAL_S`."""
+"""Causes have ages, times and counts. A changed cause with the same code is repeated only after this time."""
 
 
 class Observation(NamedTuple):
@@ -75,7 +74,7 @@ class Wait:
         self._duration_s = duration_s
         self._end_s = time.monotonic() + duration_s
         self._exclude = exclude
-        self._printed: dict[tuple[int, str], tuple[str, float]] = {}
+        self._printed: dict[tuple[int, str, int], tuple[str, float]] = {}
         """The last text and time of each line of the progress."""
         self._warnings: dict[str, None] = {}
 
@@ -89,8 +88,11 @@ class Wait:
         previous, self._printed = self._printed, {}
         for number, (summary, causes) in enumerate(obstacles):
             changed = []
+            seen: Counter[str] = Counter()
             for line in (summary, *causes):
-                key = number, line if line is summary else _VOLATILE.sub("", line)
+                code = get_code(line) or line
+                seen[code] += 1
+                key = number, code, seen[code]
                 text, printed_s = self._printed[key] = previous.get(key, ("", -math.inf))
                 if text != line and now_s >= printed_s + _REPEAT_INTERVAL_S:
                     self._printed[key] = line, now_s
@@ -217,7 +219,8 @@ def _describe_foreign_state(backend: BackendStatus) -> str:
 
 def _describe_drain(item: Observation) -> Obstacle:
     backend = item.backend
-    totals, causes = [], []
+    totals = []
+    causes: list[str] = []
     sessions = backend.sessions if backend.state is BackendState.DRAINING else 0
     connections = 0 if backend.idle_connections else backend.connections
     for total, noun in (sessions, "session"), (connections, "connection"):
@@ -226,14 +229,17 @@ def _describe_drain(item: Observation) -> Obstacle:
         for usage in backend.remaining:
             if total != 0 and (count := getattr(usage, f"{noun}s")):
                 owners = usage.owners and f" (opened by {usage.owners}, which may not be the proxy)"
-                causes.append(f"{count:,} {noun}{'s' * (count != 1)}: {usage.place}{owners}")
-    causes += [*backend.waiting_for, *(f"cannot vouch for {cause}" for cause in item.service.unconfirmed)]
+                text = f"{count:,} {noun}{'s' * (count != 1)}: {usage.place}{owners}"
+                causes.append(CodedText(f"{noun} {usage.place}", text))
+    causes += starmap(CodedText, zip_longest(backend.waiting_codes, backend.waiting_for, fillvalue="waiting"))
+    causes += [CodedText("unconfirmed", f"cannot vouch for {cause}") for cause in item.service.unconfirmed]
     if backend.deadline_ms:
         verb = "was disabled at its deadline," if backend.has_passed_deadline else "its deadline is"
         causes.append(f"{verb} {format_time(backend.deadline_ms)}")
     if backend.earliest_end_ms:
         condition = "unless it is used or released before" + ("" if backend.deadline_ms else "; see --deadline")
-        causes.append(f"its last session expires at {format_time(backend.earliest_end_ms)}, {condition}")
+        text = f"its last session expires at {format_time(backend.earliest_end_ms)}, {condition}"
+        causes.append(CodedText("last-session", text))
     return Obstacle(f"{item}: {', '.join(totals) or 'it may still have users'}", causes)
 
 
@@ -250,7 +256,7 @@ def _find_obstacles_to_sessions(observations: Sequence[Observation]) -> Iterator
             causes += ["it is flapping"] if backend.is_flapping else []
             if backend.drains_itself or backend.draining_in_file:
                 causes.append("its health endpoint asks for a drain" if backend.drains_itself else "its file drains it")
-            causes += item.service.unconfirmed
+            causes += [CodedText("unconfirmed", cause) for cause in item.service.unconfirmed]
             yield Obstacle(
                 f"{item}: {causes[0] if causes else 'not every balancer has found it healthy yet'}", causes[1:]
             )

@@ -30,6 +30,7 @@ Now run on the host of {name}:
   systemctl stop rocinante@{name}
   mv /var/lib/rocinante/{name} /var/lib/rocinante/{name}.before
   # in /etc/rocinante/rocinante.yaml on all hosts, set {place}
+  # on the other nodes' hosts, run: systemctl reload 'rocinante@*'
   echo ROCINANTE_OPTIONS=--join > /etc/rocinante/{name}.env
   systemctl start rocinante@{name}
 Then, before moving another node:
@@ -84,7 +85,10 @@ def add_member(
 
 @subcommand(app, "promote", "rocinante members promote node4")
 def promote_member(ctx: typer.Context, node: NodeArgument) -> None:
-    """Promote a learner that has caught up to a voter."""
+    """Promote a learner that has caught up to a voter.
+
+    First list it in `controllers` in the YAML of every voter, and reload them. A node that loses its data would
+    otherwise not wait for it."""
     with get_settings(ctx).connect() as client:
         print_members(ctx, client.cluster.promote(find_member(client, node).id))
 

@@ -79,8 +79,9 @@ def show_status(
 ) -> None:
     """Show problems with nodes, links and agents, each with a suggested fix, followed by the status of each node.
 
-    The exit status is 3 if no leader is known or no node responds. Backends that are down, a failover that is at risk
-    and nodes that need no token are named too, but affect neither the cluster's health nor the exit status.
+    The exit status is 3 if no leader is known or no node responds, and 1 if the addresses lead to separate clusters.
+    Backends that are down, a failover that is at risk and nodes that need no token are named too, but affect neither
+    the cluster's health nor the exit status.
 
     JSON output: `{cluster, datacenter, leader, leader_endpoint, term, asked, nodes, backends_down, failover}`. A node
     that responded has `answered: true` and the fields of `GET /v1/status`; any other has `answered: false` and its
@@ -100,6 +101,7 @@ def show_status(
             )
             return
         first_status, nodes, services, failover = _fetch_overview(client, cli_settings)
+        others = _query_nodes(client, [endpoint for endpoint in cli_settings.endpoints if endpoint not in nodes])
     health_source = _select_best_health_status(first_status, nodes)
     is_healthy = health_source.health_summary is not None and health_source.health_summary.level is HealthLevel.GOOD
     if check and not cli_settings.is_json_or_yaml:
@@ -110,11 +112,31 @@ def show_status(
         _print_failover(failover if failover and failover.outcome.is_at_risk else None)
     else:
         _print_status(first_status, nodes, services, failover, as_json=cli_settings.is_json_or_yaml)
+    if split := _describe_split(nodes | others):
+        print_error(split)
+        raise typer.Exit(EXIT_FAILED)
     if not (first_status.leader or any(node is not None and node.leader for node in nodes.values())):
         print_error(_describe_missing_leader(first_status, nodes))
         raise typer.Exit(EXIT_UNAVAILABLE)
     if check and not is_healthy:
         raise typer.Exit(EXIT_FAILED)
+
+
+def _describe_split(nodes: Mapping[str, Status | None]) -> str:
+    """Returns an error if the addresses lead to several clusters of one name and datacenter, and otherwise ""."""
+    clusters: dict[tuple[str, str], dict[tuple[int, int], list[str]]] = {}
+    for endpoint, node in nodes.items():
+        if node is not None and node.history:
+            histories = clusters.setdefault((node.cluster, node.datacenter), {})
+            histories.setdefault((node.cluster_id, node.history), []).append(endpoint)
+    for (cluster, datacenter), histories in clusters.items():
+        if len(histories) > 1:
+            groups = "; ".join(", ".join(endpoints) for endpoints in histories.values())
+            return (
+                f"these addresses lead to {len(histories)} separate clusters {cluster} in {datacenter}, with different "
+                f"data: {groups}. Decide which data to keep, then empty the data directories of the other nodes"
+            )
+    return ""
 
 
 def _describe_missing_leader(first_status: Status, nodes: dict[str, Status | None]) -> str:
@@ -169,10 +191,9 @@ def _print_failover(failover: FailoverStatus | None) -> None:
         print_lines(f"Failover: {failover.summary}")
 
 
-def _query_all_members(client: Client, first_status: Status) -> dict[str, Status | None]:
-    """Queries all members concurrently. Returns each member's status by endpoint, or None if it did not respond."""
-
-    responses: dict[str, Status | None] = {peer.endpoint: None for peer in first_status.peers}
+def _query_nodes(client: Client, endpoints: Iterable[str]) -> dict[str, Status | None]:
+    """Queries nodes concurrently. Returns each one's status by endpoint, or None if it did not respond."""
+    responses: dict[str, Status | None] = dict.fromkeys(endpoints)
 
     def query_status(endpoint: str) -> None:
         with suppress(RocinanteError):
@@ -184,6 +205,11 @@ def _query_all_members(client: Client, first_status: Status) -> dict[str, Status
         thread.start()
     for thread in threads:
         thread.join()
+    return responses
+
+
+def _query_all_members(client: Client, first_status: Status) -> dict[str, Status | None]:
+    responses = _query_nodes(client, (peer.endpoint for peer in first_status.peers))
     return dict(
         sorted(
             {first_status.endpoint: first_status, **responses}.items(),
@@ -304,6 +330,7 @@ def status_to_json(status: Status) -> dict[str, Any]:
     document["leader"] = format_id(status.leader) if status.leader else None
     document["leader_endpoint"] = status.leader_endpoint or None
     document["cluster_id"] = format_id(status.cluster_id)
+    document["history"] = format_id(status.history)
     document["ready"] = status.role != "not_ready"
     document["peers"] = [peer_to_json(peer) for peer in status.peers]
     document["figures"] = metrics_to_json(status)

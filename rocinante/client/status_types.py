@@ -114,6 +114,12 @@ class Status:
     """Whether the node reports that this client lacks the permission for `backends.list`."""
     open_access: bool = False
     """Whether other hosts can reach the node, and it accepts callers without a token."""
+    not_ready_code: str = ""
+    """The code of `not_ready_reason`: `starting`, `stopping`, `disabled`, `removed`, or that of an alarm."""
+    alarm_codes: tuple[str, ...] = ()
+    """The code of each alarm, such as `disk-full`."""
+    history: int = 0
+    """An ID that differs between clusters that were started empty or restored separately. 0 without data."""
 
     @classmethod
     def from_pb(cls, status: cluster_pb2.StatusResponse) -> Status:
@@ -121,6 +127,7 @@ class Status:
         values = {name: getattr(status, name) for name in cls.__dataclass_fields__ if name not in converted_fields}
         peers = tuple(map(PeerStatus.from_pb, status.peers))
         values["upgrade_holders"] = tuple(status.upgrade_holders)
+        values["alarm_codes"] = tuple(status.alarm_codes)
         health_summary = message_to_dataclass(HealthSummary, status.headline) if status.HasField("headline") else None
         metrics = {item.node: metrics_by_name(item.figures) for item in status.figures}
         return cls(**values, alarms=tuple(status.alarms), peers=peers, health_summary=health_summary, metrics=metrics)

@@ -103,6 +103,7 @@ class BackendStatus:
     idle_connections: Annotated[
         int, "Its `connections` if all have been idle for the service's `ttl`, so that they delay no drain; otherwise 0"
     ] = 0
+    waiting_codes: Annotated[tuple[str, ...], "The code of each item of `waiting_for`, such as `sessions-unknown`"] = ()
 
     @property
     def has_passed_deadline(self) -> bool:

@@ -45,6 +45,7 @@ class Alert:
     since_ms: Annotated[int, "Start time (Unix ms); 0 if unknown"] = 0
     effect: Annotated[str, "Impact on users, in complete sentences"] = ""
     command: Annotated[str, "A command that helps to diagnose or fix the problem"] = ""
+    cause: Annotated[str, "Machine-readable cause, such as `rejected` for `member-silent`; often empty"] = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from types import FrameType
 from typing import Any, Final
 
 from rocinante import limits
-from rocinante.error_fragments import NotReadyCause
+from rocinante.error_fragments import NODE_REMOVED
 from rocinante.errors import EXIT_OK, EXIT_STORAGE, Unavailable
 from rocinante.kubernetes import constants
 from rocinante.kubernetes.membership import MembershipState, PodMembership
@@ -109,7 +109,7 @@ class PodSupervisor:
 
         Nodes that have lost their volumes could mistake each other for a new cluster, so the ConfigMap decides. An
         empty node starts only once the cluster has a leader. It then learns which cluster it belongs to
-        (`server/daemon/discovery.py`), and it would not vote before that anyway."""
+        (`server/daemon/lineage.py`), and it would not vote before that anyway."""
         if self._find_data_dir() is not None:
             return True
         while not self._stop_requested:
@@ -132,7 +132,8 @@ class PodSupervisor:
         return True
 
     def _start_node(self, *, join: bool) -> None:
-        self._node = subprocess.Popen([*self._command, *(["--join"] if join else [])], stderr=subprocess.STDOUT)
+        command = [*self._command, "--supervised", *(["--join"] if join else [])]
+        self._node = subprocess.Popen(command, stderr=subprocess.STDOUT)
 
     @property
     def _node_process(self) -> subprocess.Popen[bytes]:
@@ -228,10 +229,7 @@ class PodSupervisor:
 
 def _is_removed(node_status: dict[str, Any]) -> bool:
     """Returns whether a node's status shows that it was removed from the cluster."""
-    return (
-        node_status["role"] == "not_ready"
-        and NotReadyCause.from_message(node_status["not_ready_reason"]) is NotReadyCause.NODE_REMOVED
-    )
+    return (node_status["role"], node_status["not_ready_code"]) == ("not_ready", NODE_REMOVED.code)
 
 
 def _to_exit_status(status: int) -> int:

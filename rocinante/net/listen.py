@@ -256,7 +256,7 @@ class FileDescriptorBudget:
         """The alarm message if a new client would be rejected for lack of file descriptors, otherwise ""."""
         is_reserved = self.is_reserved(self.next_free_fd)
         return (
-            f"{Alarm.CONNECTIONS_FULL}: {self.capacity_description}; new connections are rejected"
+            Alarm.CONNECTIONS_FULL.describe(f": {self.capacity_description}; new connections are rejected")
             if is_reserved
             else ""
         )

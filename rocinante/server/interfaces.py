@@ -7,10 +7,12 @@ them. The node's threads complete them, so callbacks must be short and must not 
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
+from enum import StrEnum
 from queue import Queue
 from typing import Any, NamedTuple, Protocol
 
 from rocinante import limits
+from rocinante.coded_text import CodedText
 from rocinante.errors import InvalidArgument
 from rocinante.formats.agents import AgentView
 from rocinante.formats.backends import BackendStatus, ServiceStatus, SessionCounts
@@ -107,6 +109,13 @@ def build_member(address: str, port: int, *, name: str, rest: int) -> ClusterMem
     return ClusterMember(server_id(address, port), name, address, port, rest)
 
 
+class PeerRejection(StrEnum):
+    """The codes of the reasons for which a running peer rejects a node, as far as their remedies differ."""
+
+    DATA_DIFFERS = "different-data"
+    OTHER = "rejected"
+
+
 @dataclass(frozen=True, slots=True)
 class ObservedPeerStatus:
     """The status of a peer as seen from this node. Only the leader knows `state`, `match` and `lag`. On other nodes
@@ -132,7 +141,8 @@ class ObservedPeerStatus:
     """The peer's last encoded health report (rocinante/server/monitoring/health_reports.py). Empty until the first
     one arrives."""
     problem: str = ""
-    """The reason why this node cannot connect to the peer, if more is known than that it does not respond."""
+    """The reason why this node cannot connect to the peer, if more is known than that it does not respond. If
+    the peer rejects this node, the text has a `PeerRejection` as its code."""
     is_report_overdue: bool = False
     """Whether a newer health report from the peer should have arrived by now."""
 
@@ -171,6 +181,10 @@ class NodeStatus:
     snapshot_index: int = 0
     lineage: str = ""
     """The lineage label under which the cluster was restored from a backup, or "" if it started empty."""
+    history: int = 0
+    """The history ID (server/node/consensus/history.py), or 0 while the node has no data."""
+    config_problems: tuple[CodedText, ...] = ()
+    """What is outdated in the node's files. They are no alarms, because a rolling change passes through them."""
     rules: int = 1
     """The cluster version, which determines how commands are applied (state/cluster_versions.py)."""
     upgrade_held: bool = False

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 COMMON = {
     "backoff", "enums", "errors", "files", "formats", "gc_tuning", "identity", "limits", "log_queue", "net.resolver",
     "net.ca", "net.certificates", "net.secret", "net.tls", "net.tls_manager", "net.tokens", "pb", "error_fragments",
-    "runtime_env", "compiled", "preload", "records", "version",
+    "coded_text", "runtime_env", "compiled", "preload", "records", "version",
 }  # fmt: skip
 """Layers that every layer may import, except those in SELF_CONTAINED."""
 

@@ -20,7 +20,7 @@ from rocinante.raft.core import Raft
 from rocinante.raft.types import MessageType, RaftRole
 from rocinante.server.node.bootstrap import StartupState, create_raft_core, load_node_storage
 from rocinante.server.node.consensus.history import UNNAMED_HISTORY, HistoryFile, HistoryGuard
-from rocinante.server.node.consensus.recovery import FOUNDING_DELAY_S, CatchUpMarker
+from rocinante.server.node.consensus.recovery import CatchUpMarker
 from rocinante.server.node.consensus.ticker import build_raft_options
 from rocinante.server.node.node import Node
 from rocinante.server.peers import MalformedPeerMessage
@@ -63,7 +63,6 @@ class ManualNode:
         # Channels need a running event loop. Without them, every send fails and no network connection is made.
         self.node.replica.transport.pause()
         self.node.replica.transport.send_snapshot = lambda *_: False  # type: ignore[method-assign]
-        self.node.replica.recovery.check_progress(self.now - FOUNDING_DELAY_S)
         self.tick()
         for peer in (PEER, THIRD):  # All three nodes are new, so the cluster is new and this node may vote.
             self.receive(pb.PeerBatch(hello=make_hello(sender=peer), messages=[_new_node_info()]).SerializeToString())

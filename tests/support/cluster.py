@@ -194,6 +194,13 @@ class Cluster:
         document = {"artifact": {"cleanupOnFailure": True, "cluster": cluster}}
         path.write_text(yaml.safe_dump(document, sort_keys=False))
 
+    def list_all_nodes(self) -> None:
+        """Lists all nodes in every configuration file and reloads the running ones, which a promotion requires."""
+        for path in {node.config or self.config for node in self.nodes.values()}:
+            self.write_config(path)
+        for number in self.running():
+            os.kill(self.pid(number), signal.SIGHUP)
+
     def node_config(self, node: NodeProcess) -> dict[str, object]:
         """Returns the node's entry in the configuration file."""
         return {"address": node.address, "port": node.grpc, "rest": node.rest, "name": node.name}

@@ -216,6 +216,7 @@ def _main() -> None:
 
         inject_patches(MUTANTS[mutant].patches)
     sys.argv[:] = ["rocinante", *request["arguments"]]
+    sys.orig_argv = [sys.executable, "-m", *sys.argv]  # a node can execute itself again
     importlib.import_module(request["module"]).main()
 
 

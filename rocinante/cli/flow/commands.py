@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterator
 from enum import StrEnum
 from itertools import islice
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -31,12 +31,13 @@ from rocinante.cli.flow.delete import (
 from rocinante.cli.flow.input import build_record, write_flows_from_file, write_single_flow
 from rocinante.cli.help import argument, option
 from rocinante.cli.output import OutputTable, print_json
-from rocinante.cli.param_types import duration_parser, integer_parser, parse_nonempty, resolve_service_port
+from rocinante.cli.param_types import duration_parser, parse_nonempty, resolve_service_port
 from rocinante.errors import NotFound
 from rocinante.flows.session import describe_flow
 lazy from rocinante.cli.flow.top import FlowRateMonitor, show_top_flows_live, show_top_flows_once
-lazy from rocinante.client import FlowEntry
+lazy from rocinante.client import FlowChange, FlowEntry
 lazy from rocinante.client.flow_messages import entry_to_json
+lazy from rocinante.formats.log_position import LogPosition
 
 app = typer.Typer(
     cls=ClusterCliGroup, help="Put, get, list, watch, rank and delete flows, and cut connections.", no_args_is_help=True
@@ -287,7 +288,9 @@ def count_flows(
 )
 def watch_flows(
     ctx: typer.Context,
-    from_index: Annotated[int, option("--from-index N", "Start after this log index.", parser=integer_parser())] = 0,
+    from_index: Annotated[
+        str, option("--from-index POSITION", "Start after the `position` of an earlier event, or after a log index.")
+    ] = "0",
     snapshot: Annotated[bool, option("--snapshot", "Show the existing flows first.")] = False,
     count: Annotated[int, limit_option("Exit after this many events.")] = 0,
 ) -> None:
@@ -296,18 +299,24 @@ def watch_flows(
     If the node fails, the watch resumes on another node without losing events. With -o json, each event is printed on
     one line.
 
-    JSON output: `{type, index}`. PUT adds `origin` and `flows`; DELETE and EXPIRE add `origin` and `ids`. RESET and
-    SYNCED enclose a snapshot."""
+    JSON output: `{type, index, position}`. PUT adds `origin` and `flows`; DELETE and EXPIRE add `origin` and `ids`.
+    RESET and SYNCED enclose a snapshot. Unlike an index, a position is rejected by a cluster that has since been wiped
+    or rolled back."""
     query = options.get_flow_query(ctx)
+    index, history = LogPosition.parse("--from-index", from_index)
+    timeout_s = get_settings(ctx).effective_timeout_s
+
+    def to_json(change: FlowChange) -> dict[str, Any]:
+        position = LogPosition(change.index, bytes.fromhex(changes.history))
+        return views.watch_event_to_json(change) | {"position": str(position)}
+
     with (
         get_settings(ctx).connect() as client,
         client.flows.watch(
-            query.selection, from_index=from_index, snapshot=snapshot, timeout_s=get_settings(ctx).effective_timeout_s
+            query.selection, from_index=index, history=history.hex(), snapshot=snapshot, timeout_s=timeout_s
         ) as changes,
     ):
-        print_watch_events(
-            ctx, query.filter_changes(changes), views.watch_event_to_json, views.format_watch_event_lines, count
-        )
+        print_watch_events(ctx, query.filter_changes(changes), to_json, views.format_watch_event_lines, count)
 
 
 @subcommand(

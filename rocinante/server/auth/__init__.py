@@ -5,6 +5,7 @@
 - `flow_access`: decides which flows a principal may read and write.
 - `session_matcher`: the fast path of that decision for the sessions of a service.
 - `policy`: maps a request's credentials to a principal.
+- `majority`: limits that policy to what a majority of the voters grants.
 - `policy_store`: holds the current policy.
 - `access_file`: reads the access file.
 - `audit`: writes the audit log.

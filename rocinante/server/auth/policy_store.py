@@ -1,11 +1,13 @@
 """Holds a node's current access policy. The policy is replaced atomically, so any thread may read it."""
 
-from collections.abc import Sequence
+import threading
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from rocinante.errors import InvalidArgument, Unauthenticated
 from rocinante.net.tokens import TokenSet, TokenStore
 from rocinante.server.auth.audit import AuditLog
+from rocinante.server.auth.majority import Grants, VoterGrants, apply_limits, find_outvoted, list_grants
 from rocinante.server.auth.permissions import RequiredPermission
 from rocinante.server.auth.policy import AccessFileEntry, AccessPolicy
 from rocinante.server.auth.principal import Principal
@@ -25,6 +27,12 @@ class PolicyStore(TokenStore):
     def __init__(self, tokens: TokenSet | None = None, callers: Sequence[AccessFileEntry] = ()) -> None:
         self._callers = callers
         self._state: AuthStoreProvider | None = None
+        self._lock = threading.Lock()
+        self._voters = VoterGrants()
+        self._outvoted: Grants = {}
+        self._policy = AccessPolicy()
+        self.on_revoked: Callable[[], None] = lambda: None
+        """Called when a caller has lost a permission, on the thread that has changed the policy."""
         super().__init__(tokens)
         self.audit = AuditLog()
         self.denied = 0
@@ -38,6 +46,10 @@ class PolicyStore(TokenStore):
         return self.is_exposed and self._tokens.anonymous
 
     @property
+    def has_certificate_callers(self) -> bool:
+        return any(caller.certificates for caller in self._callers)
+
+    @property
     def tokens(self) -> TokenSet:
         return self._tokens
 
@@ -47,8 +59,28 @@ class PolicyStore(TokenStore):
 
     def replace_policy(self, tokens: TokenSet, callers: Sequence[AccessFileEntry]) -> None:
         """Replaces the access policy with one built from these tokens and access file entries."""
-        self._tokens, self._callers = tokens, callers
-        self._policy = AccessPolicy(tokens, callers)
+        grants = list_grants(tokens, callers)
+        with self._lock:
+            self._tokens, self._callers = tokens, callers
+            self.grants = grants
+            """What this node's files grant, including what is outvoted."""
+            self._outvoted = find_outvoted(grants, tokens.presented, self._voters)
+            self._rebuild_policy()
+
+    def set_voter_grants(self, voters: VoterGrants) -> bool:
+        """Limits the policy to what the other voters uphold (`majority.py`). Returns whether that revokes anything."""
+        with self._lock:
+            self._voters = voters
+            outvoted = find_outvoted(self.grants, self._tokens.presented, voters)
+            previous, self._outvoted = self._outvoted, outvoted
+            return outvoted != previous and self._rebuild_policy()
+
+    def _rebuild_policy(self) -> bool:
+        previous = self.policy
+        self._policy = AccessPolicy(*apply_limits(self._tokens, self._callers, self._outvoted))
+        if is_revoked := self.policy.revokes_access_from(previous):
+            self.on_revoked()
+        return is_revoked
 
     def track_auth_store(self, state: AuthStoreProvider) -> None:
         """Makes the policy track the etcd users and roles in `state`."""

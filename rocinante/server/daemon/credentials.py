@@ -17,7 +17,9 @@ def load_credentials(path: Path, config: ClusterConfig, policy_store: PolicyStor
     policy_store.replace_policy(tokens, callers)
 
 
-def configure_plaintext(tls: TlsManager, config: ClusterConfig, policy_store: PolicyStore) -> None:
-    """Determines whether the node also accepts and uses plaintext, as it must while a cluster migrates to TLS."""
+def configure_tls(tls: TlsManager, config: ClusterConfig, policy_store: PolicyStore) -> None:
+    """Determines whether the node requests client certificates, and whether it also accepts and uses plaintext, as it
+    must while a cluster migrates to TLS."""
+    tls.has_certificate_callers = policy_store.has_certificate_callers
     tls.withholds_token_in_plaintext = not config.tls.plain
     tls.allow_plaintext = config.tls.plain or config.is_being_secured(policy_store.tokens)

@@ -15,9 +15,10 @@ import sys
 import threading
 import time
 from dataclasses import KW_ONLY, dataclass
+from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import Final
+from typing import Final, NamedTuple
 
 from rocinante import limits
 from rocinante.compiled import describe_interpreted
@@ -53,24 +54,28 @@ from rocinante.server.api.rest import RestServer
 from rocinante.server.auth.audit import LogFormatter
 from rocinante.server.auth.config_checks import require_authentication
 from rocinante.server.auth.policy_store import PolicyStore
-from rocinante.server.daemon.credentials import configure_plaintext, load_credentials
-from rocinante.server.daemon.discovery import HostnameWatcher, claim_node_with_retry, discover_restore_id
+from rocinante.server.daemon.credentials import configure_tls, load_credentials
+from rocinante.server.daemon.discovery import HostnameWatcher, claim_node_with_retry
+from rocinante.server.daemon.lineage import find_lineage_to_join
 from rocinante.server.daemon.reload import ConfigReloader
 from rocinante.server.daemon.startup_probe import StartupProbeServer
 from rocinante.server.daemon.systemd import JournalFields, JournalHandler, SystemdNotifier, create_journal_handler
 from rocinante.server.node import constants, fatal
 from rocinante.server.node.backup_metrics import collect_backup_metrics
-from rocinante.server.node.bootstrap import StartupState, load_node_storage
+from rocinante.server.node.bootstrap import StartupState, build_node_identity, load_node_storage
 from rocinante.server.node.health import MonitoredActivity, ProgressPrerequisite, format_stall_alarm
 from rocinante.server.node.node import Node
 from rocinante.server.node.persistence.data_directory import resolve_data_directory
-from rocinante.storage import DirectoryUnavailableError, classify_startup_error, read_identity
+from rocinante.storage import DirectoryUnavailableError, classify_startup_error
+from rocinante.storage.directory import read_lineage, reinitialize_directory
 from rocinante.storage.leveldb import start_background_thread
 from rocinante.version import __version__
 
 logger = logging.getLogger(__name__)
 
 
+_START_AGAIN: Final = -1
+"""Takes the place of an exit status when the node has joined another lineage (`lineage.py`)."""
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 """`mallopt` parameter numbers from glibc's malloc.h."""
@@ -90,17 +95,29 @@ def setup_logging(level: str) -> JournalHandler | None:
     return handler
 
 
+class NodeOptions(NamedTuple):
+    """The options of `rocinante node`."""
+
+    name: str | None = None
+    data_dir: Path | None = None
+    join: bool = False
+    listen: tuple[str, ...] = ()
+    """Overrides the listen addresses in the configuration file."""
+    is_supervised: bool = False
+
+
+def run(config_path: Path, options: NodeOptions) -> int:
+    """Runs a node until it is asked to stop, and returns the exit status. Prints errors to stderr as plain lines."""
+    status = _run_once(config_path, options)
+    if status == _START_AGAIN:
+        # The process keeps its ID, so that a supervisor notices nothing.
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
+        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
+    return status
+
+
 @queued_output("stderr")
-def run(
-    config_path: Path,
-    name: str | None = None,
-    data_dir: Path | None = None,
-    *,
-    join: bool = False,
-    listen: tuple[str, ...] = (),
-) -> int:
-    """Runs a node until it is asked to stop, and returns the exit status. Errors are printed to stderr as plain lines.
-    `listen` overrides the listen addresses in the configuration file."""
+def _run_once(config_path: Path, options: NodeOptions) -> int:
     try:
         config, warnings = load_config(config_path)
         load_credentials(config_path, config, policy_store := PolicyStore())
@@ -109,7 +126,7 @@ def run(
     except ConfigError as error:
         return _report_config_error(error)
     if tls is not None:
-        configure_plaintext(tls, config, policy_store)
+        configure_tls(tls, config, policy_store)
     journal = setup_logging(config.log.level)
     for warning in warnings:
         logger.warning("%s", warning)
@@ -120,22 +137,14 @@ def run(
         return EXIT_TEMPORARY
     try:
         with (
-            claim_node_with_retry(config, name, listen, tls) as node_claim,
+            claim_node_with_retry(config, options.name, options.listen, tls) as node_claim,
             StartupProbeServer(node_claim.node.rest, tls, "the node is starting", node_claim.listen) as probe_server,
         ):
             require_authentication(config_path, config, node_claim.listen)
             probe_server.open()
             policy_store.is_exposed = not all(map(is_loopback, node_claim.listen))
             daemon = NodeDaemon(
-                config_path,
-                config,
-                node_claim,
-                probe_server,
-                data_dir,
-                policy_store,
-                join=join,
-                journal=journal,
-                tls=tls,
+                config_path, config, node_claim, probe_server, options, policy_store, journal=journal, tls=tls
             )
             return daemon.run()
     except NodeLockError as error:
@@ -158,10 +167,9 @@ class NodeDaemon:
     config: ClusterConfig
     node_claim: NodeLock
     probe_server: StartupProbeServer
-    data_dir: Path | None
+    options: NodeOptions
     policy_store: PolicyStore
     _: KW_ONLY
-    join: bool
     journal: JournalHandler | None = None
     tls: TlsManager | None = None
 
@@ -230,6 +238,7 @@ class NodeDaemon:
                 startup_state,
                 policy_store=self.policy_store,
                 tls=self.tls,
+                is_supervised=self.options.is_supervised,
             )
         except (OSError, StorageError) as error:
             startup_state.engine.abort_startup()
@@ -241,17 +250,15 @@ class NodeDaemon:
         """Locates the data directory and loads the node's startup state. Raises `DataDirectoryError`, or `StorageError`
         if the disk fails."""
         config, node_config = self.config, self._node_config
+        join = self.options.join
         if config.storage.engine is StorageEngine.MEMORY:
             return load_node_storage(
-                config, node_config, Path(), join=self.join, progress=self._report_startup_progress, lineage=""
+                config, node_config, Path(), join=join, progress=self._report_startup_progress, lineage=""
             )
         start_background_thread()
-        data_directory = resolve_data_directory(config, node_config, self.data_dir)
-        identity = read_identity(data_directory.path)
-        lineage = identity.lineage if identity else ""
-        if identity is None:
-            lineage = discover_restore_id(config, node_config, self.policy_store.tokens.presented, self.tls)
-        join = self.join or bool(lineage)  # a restored cluster does not start empty
+        data_directory = resolve_data_directory(config, node_config, self.options.data_dir)
+        lineage = read_lineage(data_directory.path)
+        join = join or bool(lineage)  # a restored cluster does not start empty
         startup_state = load_node_storage(
             config, node_config, data_directory.path, join=join, progress=self._report_startup_progress, lineage=lineage
         )
@@ -346,15 +353,29 @@ class NodeDaemon:
             return EXIT_FAILED
         if self._directory is not None:
             node.monitor.attach_directory(self._directory / "monitoring")
+        self.policy_store.on_revoked = partial(_close_streams, server, rest)
         node.monitor.record_start()
         fatal.register_failure_callback(node.report_failure)
         node.start(server.loop)
         self._set_journal_fields(node)
         self._start_health_checks(node, rest)
         self._wait_until_ready(node, server)
-        self._wait_for_stop(node, server, rest)
+        lineage = self._wait_for_stop(node, server, rest)
+        if lineage is None:
+            logger.info("stopping")
+            self._notifier.notify_stopping()
         self._shut_down(node, server, rest)
-        return EXIT_OK
+        return EXIT_OK if lineage is None else self._join_lineage(node, lineage)
+
+    def _join_lineage(self, node: Node, lineage: str) -> int:
+        """Prepares the data directory of the stopped node for a cluster with another lineage."""
+        if self._directory is not None and not node.replica.has_history:
+            try:
+                reinitialize_directory(self._directory, build_node_identity(self.config, self._node_config, lineage))
+            except (OSError, DataDirectoryError) as error:
+                print(f"rocinante: cannot write to {self._directory}: {error}", file=sys.stderr)
+                return EXIT_TEMPORARY
+        return EXIT_OK if self._stop_signaled else _START_AGAIN
 
     def _start_health_checks(self, node: Node, rest: RestServer) -> None:
         """Starts the health monitor and the systemd watchdog that depends on it."""
@@ -394,11 +415,15 @@ class NodeDaemon:
     def _is_stop_requested(self, node: Node) -> bool:
         return node.stop_requested.is_set() or self._stop_signaled
 
-    def _wait_for_stop(self, node: Node, server: GrpcServer, rest: RestServer) -> None:
-        reloader = ConfigReloader(self.config_path, self.config, self.node_claim.listen, node, server, rest)
+    def _wait_for_stop(self, node: Node, server: GrpcServer, rest: RestServer) -> str | None:
+        """Handles signals until the node must stop. Returns the lineage with which it must start again, if any."""
+        reloader = ConfigReloader(self.config_path, self.config, self.node_claim.listen, node, rest)
         last_tls_check_at = time.monotonic()
         hostname_watcher = HostnameWatcher(self.node_claim, server.add_listen_address, rest.add_listen_address)
         while not self._is_stop_requested(node):
+            if self._directory is not None and (lineage := find_lineage_to_join(node)) is not None:
+                logger.info("this node has no data, and starts again to join the cluster with lineage %r", lineage)
+                return lineage
             hostname_watcher.poll()
             sys.setswitchinterval(gil_switch_interval_s(threading.active_count()))
             if select.select([self._wakeup_reader], [], [], constants.SIGNAL_POLL_S)[0]:
@@ -413,10 +438,9 @@ class NodeDaemon:
             else:
                 continue
             last_tls_check_at = time.monotonic()
+        return None
 
     def _shut_down(self, node: Node, server: GrpcServer, rest: RestServer) -> None:
-        logger.info("stopping")
-        self._notifier.notify_stopping()
         node.drain(constants.DRAIN_TIMEOUT_S)
         server.set_serving(False, "the node is stopping")
         node.replica.snapshotter.take_shutdown_snapshot(constants.FINAL_SNAPSHOT_TIMEOUT_S)
@@ -434,6 +458,12 @@ class NodeDaemon:
         leader = node.replica.membership.get_member_name(status.leader) if status.leader else "none"
         line = f"{status.role.public_name}, term {status.term}, leader {leader}, commit {status.commit}"
         return f"not ready: {reason}; {line}" if reason else line
+
+
+def _close_streams(server: GrpcServer, rest: RestServer) -> None:
+    """Closes all streams after a revocation. The clients that are still authorized reopen them."""
+    server.close_streams("the access tokens have changed")
+    rest.close_streams()
 
 
 def gil_switch_interval_s(threads: int) -> float:

@@ -13,15 +13,14 @@ from dataclasses import dataclass, fields, is_dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from rocinante.config import AuditTarget, ClusterConfig, load_config
+from rocinante.config import AuditTarget, ClusterConfig, StorageEngine, load_config
 from rocinante.config.parsers import OPTION_METADATA_KEY, ConfigOptionSpec
 from rocinante.error_fragments import Alarm
 from rocinante.errors import ConfigError
 from rocinante.raft.options import RaftOptions
-from rocinante.server.api.grpc.server import GrpcServer
 from rocinante.server.api.rest import RestServer
 from rocinante.server.auth.config_checks import require_authentication
-from rocinante.server.daemon.credentials import configure_plaintext, load_credentials
+from rocinante.server.daemon.credentials import configure_tls, load_credentials
 from rocinante.server.node.consensus.ticker import build_raft_options
 from rocinante.server.node.node import Node
 
@@ -56,21 +55,19 @@ RESTART_REQUIRED_OPTIONS: Final = frozenset(
     }
 )
 _TOP_LEVEL_KEYS: Final = {"name": "name", "datacenter": "datacenter", "cleanup_on_failure": "cleanupOnFailure"}
+_MEMBER_LIST: Final = "controllers (the list of nodes)"
 _CHANGE_TEXT_LENGTH_MAX: Final = 100
 
 
 class ConfigReloader:
     """Reloads the configuration, access files and certificates of a running node. Use it only from the main thread."""
 
-    def __init__(
-        self, path: Path, config: ClusterConfig, listen: Sequence[str], node: Node, server: GrpcServer, rest: RestServer
-    ) -> None:
+    def __init__(self, path: Path, config: ClusterConfig, listen: Sequence[str], node: Node, rest: RestServer) -> None:
         """Creates the reloader for a node that was started with `config`, and listens on the addresses `listen`."""
         self._listen = listen
         self._path = path
         self._config = config
         self._node = node
-        self._server = server
         self._rest = rest
         self._logged_alarms: tuple[str, ...] = ()
         """Certificate alarms that have already been logged."""
@@ -82,8 +79,9 @@ class ConfigReloader:
         restart_required: Sequence[str] = ()
         try:
             config, warnings = load_config(self._path)
-            plan = plan_reload(self._config, config)
+            plan = plan_reload(self._config, config, self._node.node_config.id)
             require_authentication(self._path, config, self._listen)
+            self._check_permanent_values(config)
             if plan.running.auth.secret_file != config.auth.secret_file == config.auth.node_token_file:
                 raise ConfigError([f"{config.auth.secret_file}: a node begins to use a secret only when it restarts"])
         except ConfigError as error:
@@ -98,10 +96,11 @@ class ConfigReloader:
         changed += self._try_reload_file(_AUDIT, self._reload_audit_log)
         changed += self._try_reload_file(_ACCESS, self._reload_access_files)
         if (tls := self._node.tls) is not None:
-            configure_plaintext(tls, self._config, self._node.policy_store)
+            configure_tls(tls, self._config, self._node.policy_store)
             tls.files = self._config.tls_files or tls.files
             if self.reload_certificates():
                 changed.append("the certificates")
+        self._node.publish_config_report()
         if changed or not self._node.file_alarms:
             logger.info("configuration reloaded: %s", "; ".join(changed) or "nothing changed")
             self._node.monitor.queue_event(
@@ -109,6 +108,14 @@ class ConfigReloader:
             )
         if restart_required:
             logger.warning("these changes require a restart: %s", "; ".join(restart_required))
+
+    def _check_permanent_values(self, requested: ClusterConfig) -> None:
+        """Raises ConfigError if the node could not restart with its data."""
+        running = self._config
+        if requested.storage.engine is not StorageEngine.MEMORY and requested.cluster_id() != running.cluster_id():
+            raise ConfigError(
+                [f"{self._path}: the data belongs to the cluster {running.name} in {running.datacenter}: revert both"]
+            )
 
     def _apply_reload_plan(self, plan: ReloadPlan) -> None:
         config = plan.running
@@ -129,11 +136,11 @@ class ConfigReloader:
     def _raise_file_alarm(self, file_kind: str, error: ConfigError) -> None:
         more_problems = f" (and {len(error.problems) - 1} more)" if len(error.problems) > 1 else ""
         logger.error("%s %s not reloaded:\n%s", file_kind, "were" if file_kind == _ACCESS else "was", error)
-        alarm = (
-            f"{_ALARMS[file_kind]} cannot be used, so the node keeps its previous settings: "
-            f"{error.problems[0]}{more_problems}"
+        alarm = _ALARMS[file_kind].describe(
+            f" cannot be used, so the node keeps its previous settings: {error.problems[0]}{more_problems}. "
+            "Fix the problem and reload again"
         )
-        self._node.file_alarms = {**self._node.file_alarms, file_kind: f"{alarm}. Fix the problem and reload again"}
+        self._node.file_alarms = {**self._node.file_alarms, file_kind: alarm}
         logger.error("ALARM: %s", self._node.file_alarms[file_kind])
 
     def _clear_file_alarm(self, file_kind: str) -> None:
@@ -149,14 +156,10 @@ class ConfigReloader:
         return []
 
     def _reload_access_files(self) -> list[str]:
-        """Applies the new access files. If any caller has lost permissions, closes all streams; clients that are still
-        authorized reopen them."""
+        """Applies the new access files, and returns a description of the change."""
         policy_store = self._node.policy_store
         previous_policy = policy_store.policy
         load_credentials(self._path, self._config, policy_store)
-        if policy_store.policy.revokes_access_from(previous_policy):
-            self._server.close_streams("the access tokens have changed")
-            self._rest.close_streams()
         return [f"the access tokens ({policy_store.policy.summary})"] if policy_store.policy != previous_policy else []
 
     def reload_certificates(self) -> bool:
@@ -171,6 +174,7 @@ class ConfigReloader:
             is_new = False  # `tls.alarms` has the reason
         if is_new:
             logger.info("loaded new certificates from %s", tls.files.certificate)
+            self._node.publish_config_report()
         self._log_certificate_alarms()
         return is_new
 
@@ -178,7 +182,7 @@ class ConfigReloader:
         """Logs each certificate alarm when it first appears, and a message when all have cleared."""
         alarms = self._node.tls.alarms if self._node.tls is not None else ()
         for alarm in alarms:
-            if Alarm.from_message(alarm) not in map(Alarm.from_message, self._logged_alarms):
+            if Alarm.of(alarm) not in map(Alarm.of, self._logged_alarms):
                 logger.error("ALARM: %s", alarm)
         if self._logged_alarms and not alarms:
             logger.warning("alarm cleared: the certificates are valid again")
@@ -197,11 +201,15 @@ class ReloadPlan:
     needs_restart: tuple[str, ...]
 
 
-def plan_reload(running: ClusterConfig, requested: ClusterConfig) -> ReloadPlan:
+def plan_reload(running: ClusterConfig, requested: ClusterConfig, node_id: int) -> ReloadPlan:
     """Compares the running and the requested configuration and returns the resulting `ReloadPlan`. Has no side
-    effects."""
-    result = running
-    differences: dict[str, str] = {}
+    effects. `node_id` is the ID of the running node."""
+    # Nodes that were added to the list or removed from it need no restart, unlike a change of a listed one.
+    running_nodes = {node.id: node for node in running.controllers}
+    nodes = {node.id: running_nodes.get(node.id, node) for node in requested.controllers}
+    nodes.setdefault(node_id, running_nodes[node_id])
+    differences = {} if nodes.keys() == running_nodes.keys() else {_MEMBER_LIST: _MEMBER_LIST}
+    result = running = replace(running, controllers=tuple(nodes.values()))
     for field in fields(ClusterConfig):
         old, new = getattr(running, field.name), getattr(requested, field.name)
         key = _TOP_LEVEL_KEYS.get(field.name, field.name)

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from rocinante import error_fragments
-from rocinante.error_fragments import Alarm, PeerRejection
+from rocinante.error_fragments import Alarm
 from rocinante.formats.health import (
     BACKEND_DOWN,
     BACKEND_GROWN,
@@ -21,7 +21,7 @@ from rocinante.formats.health import (
     HealthLevel,
 )
 from rocinante.identity import format_endpoint
-from rocinante.server.interfaces import NodeStatus
+from rocinante.server.interfaces import NodeStatus, PeerRejection
 
 MEMBER_SILENT: Final = "member-silent"
 STARTING: Final = "starting"
@@ -66,6 +66,7 @@ _REMEDY_FLOW_QUOTA: Final = (
     "rocinanteflowsnearlyfull",
 )
 _REMEDY_STICK_QUOTA: Final = "clear an unused stick table, or shorten the expiry time of entries", "alarms"
+_REMEDY_COPY_FILE: Final = ("copy the current file to every node, and reload them", "nodes-with-different-files")
 _REMEDY_FIX_FILE: Final = "fix the file named in the alarm and reload; the previous settings still apply", "alarms"
 _REMEDY_RENEW: Final = "renew the certificate; nodes load the new files automatically", "alarms"
 _REMEDY_SET_TIME: Final = (
@@ -264,6 +265,15 @@ ALERT_DEFINITIONS: Final = {
         WARN, *_REMEDY_FIX_FILE, _IMPACT_RELOAD_FAILED, _LOG_COMMAND, Alarm.CONFIGURATION_REFUSED),
     "access-refused": AlertDefinition(
         WARN, *_REMEDY_FIX_FILE, _IMPACT_RELOAD_FAILED, _LOG_COMMAND, Alarm.ACCESS_REFUSED),
+    "controllers-outdated": AlertDefinition(
+        WARN, "list every member in `controllers` on {subject}, and reload it", "nodes-with-different-files",
+        "If {subject} loses its data, it can start a second, empty cluster.", "{cluster} members"),
+    "yaml-differs": AlertDefinition(
+        WARN, *_REMEDY_COPY_FILE, "The cluster's behavior depends on which node is the leader or gets a request."),
+    "secret-differs": AlertDefinition(
+        WARN, *_REMEDY_COPY_FILE, "Only the tokens that a majority of the voters has are accepted."),
+    "access-differs": AlertDefinition(
+        WARN, *_REMEDY_COPY_FILE, "A caller has only the permissions that its node and a majority of the voters list."),
     "audit-refused": AlertDefinition(WARN, *_REMEDY_FIX_FILE, _IMPACT_RELOAD_FAILED, _LOG_COMMAND, Alarm.AUDIT_REFUSED),
     "certificate-refused": AlertDefinition(
         WARN, "replace the file named in the alarm; the node checks it every ten seconds", "alarms",
@@ -306,9 +316,9 @@ def create_alert(kind: str, subject: str, text: str, **overrides: Any) -> Alert:
 
 
 def alert_from_alarm(node: str, alarm: str, directory: str = "") -> Alert:
-    """Creates an alert from the text of a node alarm. `node` is the name of the node that raised it, and `directory` is
+    """Creates an alert from a node alarm. `node` is the name of the node that raised it, and `directory` is
     a path on its data disk."""
-    kind = _KINDS_BY_ALARM.get(Alarm.from_message(alarm), "alarm")
+    kind = _KINDS_BY_ALARM.get(Alarm.of(alarm), "alarm")
     command = f"df -h {shlex.quote(directory)}" if directory and kind == "disk-full" else ""
     return create_alert(kind, node, f"{node}: {alarm}", command=command)
 
@@ -366,7 +376,7 @@ def _annotate_alert(alert: Alert, status: NodeStatus, cli_prefix: str, admission
         definition = (
             definition._replace(effect=_IMPACT_QUORUM_AT_RISK) if status.leader else ALERT_DEFINITIONS[NO_LEADER]
         )
-    if alert.kind == MEMBER_SILENT and PeerRejection.from_message(alert.text):
+    if alert.kind == MEMBER_SILENT and alert.cause in PeerRejection:
         definition = definition._replace(command=_LOG_COMMAND)
     if not status.peers and definition.effect in (_IMPACT_CLIENTS_FAIL_OVER, _IMPACT_REQUESTS_FAIL):
         definition = definition._replace(effect=_IMPACT_ONLY_NODE)

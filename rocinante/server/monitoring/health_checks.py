@@ -14,7 +14,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-from rocinante.error_fragments import NotReadyCause, PeerRejection
+from rocinante.coded_text import get_code
+from rocinante.error_fragments import NODE_DISABLED, NODE_STARTING
 from rocinante.formats.agents import AgentState, AgentView
 from rocinante.formats.balancers import describe_balancer, select_balancers
 from rocinante.formats.datacenter_links import LinkState, LinkView
@@ -29,7 +30,7 @@ from rocinante.formats.health import (
 )
 from rocinante.formats.traffic import GrowthContributor
 from rocinante.limits import LINK_SKEW_MS_MAX
-from rocinante.server.interfaces import NodeStatus, ObservedPeerStatus
+from rocinante.server.interfaces import NodeStatus, ObservedPeerStatus, PeerRejection
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.alert_catalog import (
     ALERT_DEFINITIONS,
@@ -151,9 +152,9 @@ def check_node(
         return alerts  # the alarm already includes the remedy
     if status.role == "not_ready":
         reason = status.not_ready_reason or "not ready"
-        cause = NotReadyCause.from_message(reason)
-        level = HealthLevel.WARN if cause is NotReadyCause.NODE_STARTING else HealthLevel.BAD
-        advice = {"advice": "re-enable gRPC"} if cause is NotReadyCause.NODE_DISABLED else {}
+        cause = get_code(reason)
+        level = HealthLevel.WARN if cause == NODE_STARTING.code else HealthLevel.BAD
+        advice = {"advice": "re-enable gRPC"} if cause == NODE_DISABLED.code else {}
         text = f"{name} is not participating in the cluster ({reason})"
         return [create_alert("not-ready", name, text, level=level, **advice), *alerts]
     if not status.leader:
@@ -161,6 +162,7 @@ def check_node(
     elif status.awaits_first_read and not status.stall:
         alerts.append(_starting_alert(name))
     alerts += _check_node_load(name, load)
+    alerts += [create_alert(problem.code, name, problem) for problem in status.config_problems]
     unreachable_peers = [
         peer
         for peer in status.peers
@@ -259,9 +261,9 @@ def _unresponsive_peer_alert(status: NodeStatus, peer: ObservedPeerStatus, now_m
     if failure_message:
         advice = "free up disk space or replace the disk, then start the node; it does not restart automatically"
         overrides |= {"advice": advice, "runbook": "a-lost-node"}
-    elif rejection := PeerRejection.from_message(peer.problem):
+    elif (cause := get_code(peer.problem)) in PeerRejection:
         text = f"{name} is running, but {peer.problem}"
-        overrides |= _REJECTION_REMEDIES[rejection]
+        overrides |= _REJECTION_REMEDIES[PeerRejection(cause)] | {"cause": cause}
     return create_alert(MEMBER_SILENT, name, text, since_ms=since_ms, **overrides)
 
 
@@ -441,7 +443,7 @@ def _check_leader(status: NodeStatus, reports: Mapping[str, HealthReport | None]
 
 def _is_majority_running(status: NodeStatus) -> bool:
     voters = [peer for peer in status.peers if not peer.member.learner]
-    running = [peer for peer in voters if peer.connected or PeerRejection.from_message(peer.problem)]
+    running = [peer for peer in voters if peer.connected or get_code(peer.problem) in PeerRejection]
     return 2 * (1 + len(running)) > 1 + len(voters)
 
 
@@ -468,7 +470,7 @@ def _check_reachability(
         worst = max(observers.values(), key=lambda alert: alert.level.rank)
         reachable_from = [status.name] if subject in reports else []
         reachable_from += [name for name in witnesses if name not in observers and name != subject]
-        is_rejection = PeerRejection.from_message(worst.text) is not None
+        is_rejection = worst.cause in PeerRejection
         if reachable_from and not is_rejection and worst.since_ms < now_ms - constants.PARTITION_CONFIRM_MS:
             text = (
                 f"{subject} is unreachable from {_join_names(observers)}, but reachable from "

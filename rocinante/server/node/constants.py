@@ -157,13 +157,13 @@ UPTIME_STEP_MAX_MS: Final = 1_250
 """Maximum time between two checks that counts toward the uptime. A longer gap means that the process was paused, so no
 client could renew a lease. The shortest lease TTL is 2 s, and its client renews it every 0.7 s."""
 CLOCK_SLEW_OFFSET_MAX_MS: Final = 1_000
-"""The cluster time is slewed toward a majority of the wall clocks if their offset is at most this value."""
+"""The cluster time is slewed back toward a majority of the wall clocks if it is ahead by at most this value."""
 CLOCK_SLEW_PERCENT: Final = 5
 """Slew rate of the cluster time, as a percentage of the elapsed time."""
 CLOCK_JUMP_THRESHOLD_MS: Final = 60_000
-"""Largest wall clock offset that is not treated as a jump. Within it, the cluster time runs at double or half speed to
-converge. It allows for the age of the last CLOCK command that a node sees while catching up: `CLOCK_INTERVAL_MS` plus a
-period without a leader."""
+"""Largest wall clock offset that is not treated as a jump. Within it, the cluster time converges at once. It allows
+for the age of the last CLOCK command that a node sees while catching up: `CLOCK_INTERVAL_MS` plus a period without a
+leader."""
 CLOCK_DRIFT_PER_MILLE: Final = 1
 """Maximum assumed drift of one host's monotonic clock relative to another's. Crystal oscillators drift by about 0.1 per
 mille."""
@@ -191,12 +191,6 @@ QUOTA_ALARM_RATIO: Final = 0.9
 KEEP_REVISIONS_SLACK: Final = 0.25
 """Key history is compacted only when it exceeds `keepRevisions` by this fraction, which avoids a compaction on every
 write."""
-LINEAGE_TIMEOUT_S: Final = 2.0
-"""How long a node without data waits for another node to report its cluster lineage. See server/daemon/discovery.py."""
-LINEAGE_TOTAL_TIMEOUT_S: Final = 8.0
-"""Overall timeout for lineage discovery, including delays such as a resolver that is not ready or a node that does not
-support TLS yet."""
-LINEAGE_RESPONSE_BYTES_MAX: Final = 4 * MIB
 REMOVED_LINGER_S: Final = 2.0
 """How long a removed node keeps responding to its peers, so that they learn of the removal."""
 

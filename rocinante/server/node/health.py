@@ -20,6 +20,7 @@ from functools import partial
 from math import inf
 from typing import Any, NamedTuple
 
+from rocinante.coded_text import CodedText, get_code
 from rocinante.error_fragments import Alarm
 from rocinante.errors import ResourceExhausted, RocinanteError
 from rocinante.raft.types import NONE
@@ -57,7 +58,7 @@ class MonitoredActivity:
 
 def format_stall_alarm(name: str) -> str:
     """Returns the alarm text for a stalled thread or event loop."""
-    return f"{Alarm.STALLED}: {name} made no progress"
+    return Alarm.STALLED.describe(f": {name} made no progress")
 
 
 class StallDetector:
@@ -160,7 +161,7 @@ class HealthMonitor:
         """Canary that proposes an empty transaction, which changes nothing."""
         self._write_detector = StallDetector(
             MonitoredActivity(
-                f"{Alarm.NOT_SERVING}: no write has completed",
+                Alarm.NOT_SERVING.describe(": no write has completed"),
                 ProgressPrerequisite.CLUSTER,
                 lambda: replica.proposer.resolved_count + self._write_canary.succeeded,
                 lambda: replica.proposer.pending_count > 0 or self._write_canary.is_pending,
@@ -168,7 +169,7 @@ class HealthMonitor:
         )
         self._read_detector = StallDetector(
             MonitoredActivity(
-                f"{Alarm.NOT_SERVING}: no linearizable read has completed",
+                Alarm.NOT_SERVING.describe(": no linearizable read has completed"),
                 ProgressPrerequisite.CLUSTER,
                 lambda: self._read_canary.succeeded,
                 lambda: self._read_canary.is_pending,
@@ -224,7 +225,7 @@ class HealthMonitor:
         apply_worker = self._replica.apply_worker
         local = [
             MonitoredActivity(
-                f"{Alarm.DISK_STALLED}: a sync of the log in {directory} has been pending",
+                Alarm.DISK_STALLED.describe(f": a sync of the log in {directory} has been pending"),
                 ProgressPrerequisite.PROCESS,
                 lambda: wal_writer.batches_written + wal_writer.tasks_completed,
                 lambda: wal_writer.pending_sync_s > 0 or wal_writer.queue_length > 0,
@@ -306,7 +307,7 @@ class HealthMonitor:
             self._read_detector.set_stalled()  # the node may be far behind or partitioned
         stalled = [detector for detector in self._detectors if detector.is_stalled]
         self._verdict, self._checked_at = self._build_verdict(stalled), now
-        if not (has_leader or Alarm.from_message(self._reported_verdict.stall) is Alarm.NOT_SERVING):
+        if not (has_leader or Alarm.of(self._reported_verdict.stall) is Alarm.NOT_SERVING):
             stalled = [detector for detector in stalled if detector.activity.scope is not ProgressPrerequisite.CLUSTER]
         self._leaderless_verdict = self._build_verdict(stalled)
         self._report_verdict(self._leaderless_verdict)
@@ -354,7 +355,8 @@ class HealthMonitor:
 
     @staticmethod
     def _format_stall_alarm(detector: StallDetector, duration_s: float) -> str:
-        return f"{detector.activity.alarm} for {duration_s:g} s or more"
+        alarm = detector.activity.alarm
+        return CodedText(get_code(alarm), f"{alarm} for {duration_s:g} s or more")
 
     def _report_verdict(self, verdict: HealthVerdict) -> None:
         """Logs a change of the health verdict and reports it to the peers."""

@@ -10,11 +10,14 @@ from concurrent.futures import Future
 from functools import partial
 
 from rocinante import error_fragments, limits, log_queue
+from rocinante.coded_text import CodedText
 from rocinante.config import ClusterConfig, NodeConfig
 from rocinante.errors import Reason, Unavailable
 from rocinante.flows.batch import Buffer
+from rocinante.net.certificates import parse_authorities
 from rocinante.net.listen import DESCRIPTOR_BUDGET
 from rocinante.net.tls_manager import TlsManager
+from rocinante.pb.v1 import peer_pb2
 from rocinante.raft.options import RaftOptions
 from rocinante.raft.types import NONE
 from rocinante.server.auth.policy_store import PolicyStore
@@ -33,6 +36,8 @@ from rocinante.server.interfaces import (
 from rocinante.server.monitoring import ClusterMonitor
 from rocinante.server.node import constants
 from rocinante.server.node.bootstrap import DEFAULT_DEPENDENCIES, NodeDependencies, StartupState
+from rocinante.server.node.config_differences import find_config_problems
+from rocinante.server.node.config_reports import encode_report
 from rocinante.server.node.consensus.impairment import classify_alarms
 from rocinante.server.node.consensus.log_view import describe_last_entries
 from rocinante.server.node.consensus.recovery import BOOTSTRAP_INDEX
@@ -79,7 +84,10 @@ class Node:
         policy_store: PolicyStore | None = None,
         deps: NodeDependencies = DEFAULT_DEPENDENCIES,
         tls: TlsManager | None = None,
+        is_supervised: bool = False,
     ) -> None:
+        """`is_supervised` means that another program decides whether the node may start a new cluster."""
+        self._is_supervised = is_supervised
         env = deps.env
         self.admission = AdmissionControl(config, env)
         self.node_config = node_config
@@ -94,13 +102,7 @@ class Node:
         self._monotonic = env.monotonic
         self._started_at = env.monotonic()
         is_restored = startup_state.recovering and startup_state.bootstrap_position[0] > BOOTSTRAP_INDEX
-        self.clock = ClusterClock(
-            monotonic_ms=lambda: int(env.monotonic() * 1000),
-            wall_ms=env.wall_ms,
-            replicated_ms=startup_state.state.now_ms,
-            corrections=startup_state.state.time_corrections,
-            restored=is_restored,
-        )
+        self.clock = self._create_clock(deps, is_restored=is_restored)
         self._timeouts = build_flow_timeouts(config.flows)
         self._quotas = QuotaManager(self.admission, startup_state.engine, startup_state.state, env)
         self.agents = AgentRegistry(env.monotonic)
@@ -115,6 +117,7 @@ class Node:
             policy_store=self.policy_store,
             deps=deps,
             dial=dial,
+            config_report=self._encode_config_report(),
         )
         self.balancers = self.replica.balancers
         self.links = self.replica.links = LinkManager(self, config, dialer, self.replica.peer_replication_link_states)
@@ -138,6 +141,16 @@ class Node:
         )
         self.replica.on_time_initialized = self._housekeeping.request_clock_proposal
         self.health = HealthMonitor(self.replica, self._housekeeping, self._report_health)
+
+    def _create_clock(self, deps: NodeDependencies, *, is_restored: bool) -> ClusterClock:
+        monotonic = deps.env.monotonic
+        return ClusterClock(
+            monotonic_ms=lambda: int(monotonic() * 1000),
+            wall_ms=deps.env.wall_ms,
+            replicated_ms=self._state.now_ms,
+            corrections=self._state.time_corrections,
+            restored=is_restored,
+        )
 
     def _create_workers(self, deps: NodeDependencies) -> None:
         """Users' requests wait for verdicts, so those do not share a thread with the scans of the checks."""
@@ -205,6 +218,28 @@ class Node:
         self._timeouts = build_flow_timeouts(config.flows)
         self.links.apply_config(config)
         self.replica.ingress.put_callback(lambda: self.replica.driver.core.update_options(raft_options))
+
+    def publish_config_report(self) -> None:
+        """Sends the peers what this node has loaded. Call it after a reload."""
+        self.replica.publish_config_report(self._encode_config_report())
+
+    def _encode_config_report(self) -> peer_pb2.ConfigReport:
+        authorities: Sequence[bytes] = ()
+        if self.tls is not None and self.config.tls.files is None:
+            authorities = parse_authorities(self.tls.parts.authority, self.config.auth.secret_file)
+        return encode_report(self.config, self.policy_store.grants, authorities, is_supervised=self._is_supervised)
+
+    def _find_config_problems(self) -> tuple[CodedText, ...]:
+        reports, transport = self.replica.config_reports, self.replica.transport
+        members = self.members()[0]
+        by_name = {
+            member.name: report
+            for member in members
+            if (report := reports.peers.get(member.id)) and transport.is_connected(member.id)
+        }
+        name = self.node_config.name
+        voters = {member.id: member.name for member in members if not member.learner}
+        return tuple(find_config_problems(name, by_name | {name: reports.own}, voters))
 
     def report_failure(self, error: Exception) -> None:
         """Notifies the peers that this node is exiting because of a disk failure, and records the failure on disk if
@@ -387,6 +422,8 @@ class Node:
             datacenter=self.config.datacenter,
             cluster_id=self.identity.cluster_id,
             lineage=self.identity.lineage,
+            history=replica.history_id,
+            config_problems=self._find_config_problems(),
             rules=state.cluster_version.number,
             upgrade_held=replica.upgrader.is_held,
             open_access=self.policy_store.has_open_access,

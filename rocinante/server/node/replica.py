@@ -25,6 +25,7 @@ from rocinante.server.monitoring import ClusterMonitor
 from rocinante.server.monitoring.balancers import BalancerRegistry
 from rocinante.server.node import constants
 from rocinante.server.node.bootstrap import NodeDependencies, StartupState, create_raft_core, member_from_config
+from rocinante.server.node.config_reports import ConfigReports
 from rocinante.server.node.consensus.cluster_version import ClusterVersionUpgrader
 from rocinante.server.node.consensus.drain import DrainController
 from rocinante.server.node.consensus.driver import PublishedStatus, RaftDriver
@@ -65,7 +66,10 @@ class Replica:
         policy_store: PolicyStore,
         deps: NodeDependencies,
         dial: DialFunction,
+        config_report: pb.ConfigReport,
     ) -> None:
+        self._policy_store = policy_store
+        self.config_reports = ConfigReports(config_report)
         self.id = node_config.id
         self._state = startup_state.state
         self._clock = clock
@@ -99,12 +103,21 @@ class Replica:
         self._history = startup_state.history
         self._history.on_adopted = self._announce_history
         self.transport.set_history(self._history.id)
+        self.transport.set_config_report(config_report)
         self.transport.election_ms = lambda: admission.config.timers.election_ms
         send, wake = self.transport.send_frame, self.ingress.wake
 
         self.applied = AppliedIndexTracker(self._state.position.index)
         self.proposer = Proposer(core, admission, quotas, send, wake, self._encode_entry_prefix, env)
         self.reader = ReadCoordinator(core, admission, self.applied, send, wake, env)
+        self._create_apply_worker(startup_state, core, deps)
+        self._create_driver(startup_state, core, deps)
+        self._create_snapshotter(startup_state, quotas, deps)
+        self._create_peer_services(startup_state)
+        self.upgrader = ClusterVersionUpgrader(self._state, self.transport, self.membership.get_member_name)
+        self.config_reports.on_change = self._limit_access
+
+    def _create_apply_worker(self, startup_state: StartupState, core: Raft, deps: NodeDependencies) -> None:
         self.apply_worker = deps.apply_worker(
             self._state,
             self.proposer,
@@ -117,10 +130,6 @@ class Replica:
         self.apply_worker.first_new_index = core.log.last_index + 1
         self.key_writer = self.apply_worker.key_writer = deps.key_writer(self._state, startup_state.key_source)
         self.watch_hub.reset(self.apply_worker.applied)
-        self._create_driver(startup_state, core, deps)
-        self._create_snapshotter(startup_state, quotas, deps)
-        self._create_peer_services(startup_state)
-        self.upgrader = ClusterVersionUpgrader(self._state, self.transport, self.membership.get_member_name)
 
     def _create_driver(self, startup_state: StartupState, core: Raft, deps: NodeDependencies) -> None:
         env, snapshots = self.env, startup_state.engine.snapshots
@@ -131,6 +140,7 @@ class Replica:
             startup_state.members,
             transport=self.transport,
             snapshots=snapshots,
+            reports=self.config_reports,
         )
         self.recovery = DataLossRecovery(
             core,
@@ -207,6 +217,7 @@ class Replica:
             applied=self.applied,
             transport=self.transport,
             membership=self.membership,
+            reports=self.config_reports,
         )
         self.switch = DrainController(
             self.driver,
@@ -252,7 +263,7 @@ class Replica:
 
     # --- component callbacks
 
-    def _on_tick(self, now: float) -> None:
+    def _on_tick(self, _now: float) -> None:
         """Marks the replica as ready once log replay has finished, checks recovery progress, and leaves a cluster
         version that is not served. Runs on the driver thread."""
         if not self.admission.replayed.is_set() and self.apply_worker.applied >= self._replay_target_index:
@@ -262,7 +273,7 @@ class Replica:
             if self.switch.may_participate:
                 self.driver.core.set_ready()
                 self._campaign_if_sole_voter()
-        self.recovery.check_progress(now)
+        self.recovery.check_progress()
         if self.admission.version_gate_reason:
             self.upgrader.maybe_upgrade(self.driver.core)
 
@@ -318,7 +329,7 @@ class Replica:
     def _on_membership_rejected(self, peer: int, index: int) -> None:
         """Handles a report that this node is not a member, from a peer whose log reaches `index`. A node without a
         history has not been removed, and keeps waiting to be added."""
-        if self._history.id != NO_HISTORY:
+        if self.has_history:
             self.membership.on_not_member(peer, index, self.driver.core.log.commit)
 
     def _encode_entry_prefix(self) -> bytes:
@@ -331,7 +342,32 @@ class Replica:
             CommandKind.LINK_TIME, 0, 0, 0, encode_link_time(self._clock.now_ms() + self._state.links.max_skew_ms)
         )
 
+    def _limit_access(self) -> None:
+        """Withdraws the permissions that the other voters no longer grant. Runs on the driver thread."""
+        voters = [member.id for member in self.membership.published[0] if not member.learner]
+        is_narrowed = self._policy_store.set_voter_grants(self.config_reports.collect_grants(self.id, voters))
+        if is_narrowed and self.admission.leader == NONE:  # the waiting requests were authorized without the reports
+            self.switch.fail_pending_requests(f"{error_fragments.NOT_READY}: the access tokens have changed")
+
     # --- peers
+
+    @property
+    def history_id(self) -> int:
+        return self._history.id
+
+    @property
+    def has_history(self) -> bool:
+        return self._history.id != NO_HISTORY
+
+    def publish_config_report(self, report: pb.ConfigReport) -> None:
+        """Sends the peers a new report on this node's files. Thread-safe."""
+
+        def publish() -> None:
+            self.transport.set_config_report(report)
+            self.config_reports.replace_own(report)
+            self._send_node_info()
+
+        self.ingress.put_callback(publish)
 
     def broadcast_node_info(self) -> None:
         """Schedules sending this node's Raft progress and cross-datacenter replication state to all peers.
@@ -374,6 +410,7 @@ class Replica:
         )
         frame = pb.PeerMessage(info=info)
         for peer in self.transport.list_peer_ids():
+            frame.info.config.CopyFrom(self.config_reports.encode_for(peer))
             self.transport.send_frame(peer, frame, urgent=True)
         self.upgrader.maybe_upgrade(core)
 

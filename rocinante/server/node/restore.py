@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager
 from hashlib import blake2b
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from rocinante import limits
 from rocinante.config import ClusterConfig, NodeConfig
@@ -50,6 +50,7 @@ from rocinante.storage.leveldb import KeyStoreManager
 from rocinante.storage.types import KeyStoreError
 from rocinante.storage.wal_files import temporary_writable_view
 
+_INDEX_OFFSET_STEP: Final = 100_000_000
 ProgressCallback = Callable[[int, int], None]
 
 
@@ -187,6 +188,12 @@ class _ReadOnlyKeyStoreFactory(DiskKeyStoreFactory):
 def is_missing_or_empty(directory: Path) -> bool:
     """Returns whether `directory` is missing or empty, so that a restore would not overwrite anything."""
     return not directory.exists() or (directory.is_dir() and not list_contents(directory))
+
+
+def choose_index_offset(lineage: str) -> int:
+    """Returns how many more log indexes a restore skips. Two restores of one backup thus use different indexes, and a
+    watch that resumes from a bare index of the first fails in the second."""
+    return int.from_bytes(blake2b(lineage.encode(), digest_size=2).digest()) * _INDEX_OFFSET_STEP
 
 
 def create_data_directories(

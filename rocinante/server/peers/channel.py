@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from rocinante.error_fragments import PEER_REJECTS
+from rocinante.coded_text import CodedText
 from rocinante.identity import is_ip
 from rocinante.net.client import CallFailed, GrpcClientProtocol, OutgoingCall
 from rocinante.net.codes import GrpcStatus
@@ -27,7 +27,7 @@ from rocinante.net.keepalive import KeepaliveOptions
 from rocinante.net.resolver import RESOLVER
 from rocinante.net.tokens import TokenStore, bearer_metadata
 from rocinante.pb.v1 import peer_pb2 as pb
-from rocinante.server.interfaces import ClusterMember
+from rocinante.server.interfaces import ClusterMember, PeerRejection
 from rocinante.server.peers import constants
 from rocinante.server.peers.codec import EncodedMessage, encode_batch
 
@@ -37,6 +37,8 @@ EXCHANGE_METHOD: Final = "/rocinante.v1.Peer/Exchange"
 METADATA_NOT_MEMBER: Final = "rocinante-not-a-member-at"
 """The gRPC metadata key on the rejection of a non-member. Its value is the log index at which the rejecting node knows
 that the sender is not a member."""
+METADATA_REJECTION: Final = "rocinante-rejection"
+"""The gRPC metadata key for the code of a rejection (`PeerRejection`)."""
 
 KEEPALIVE: Final = KeepaliveOptions(constants.PEER_KEEPALIVE_S, constants.PEER_KEEPALIVE_TIMEOUT_S)
 _REJECTION_STATUSES: Final = (GrpcStatus.FAILED_PRECONDITION, GrpcStatus.UNAUTHENTICATED, GrpcStatus.PERMISSION_DENIED)
@@ -181,7 +183,8 @@ class PeerChannel:
     def _handle_call_failure(self, failure: CallFailed) -> str:
         self._rejected = failure.status in _REJECTION_STATUSES
         if self._rejected:
-            self.connect_error = f"{PEER_REJECTS}: {failure.text}"
+            code = str(dict(failure.metadata).get(METADATA_REJECTION, PeerRejection.OTHER))
+            self.connect_error = CodedText(code, f"it rejects this node: {failure.text}")
             self._peer_ip = ""  # the hostname may resolve to another node, whose exit says nothing about this peer
         for key, value in failure.metadata:
             if key == METADATA_NOT_MEMBER and self._on_not_member is not None and value.isdigit():

@@ -109,6 +109,7 @@ class PeerTransport:
         self._lock = threading.Lock()
         self._connections: dict[int, _PeerConnection] = {}
         self._history = 0
+        self._config_report = pb.ConfigReport()
         self._paused = False
         self.dropped_messages = 0
 
@@ -160,6 +161,7 @@ class PeerTransport:
             name=self._local_member.name,
             rules=self._max_cluster_version,
             history=self._history,
+            config=self._config_report,
         )
 
     def set_history(self, history: int) -> None:
@@ -169,6 +171,14 @@ class PeerTransport:
             for link in self._connections.values():
                 for channel in link.channels:
                     channel.hello.history = history
+
+    def set_config_report(self, report: pb.ConfigReport) -> None:
+        """Sets the report on this node's files that starts every new stream."""
+        with self._lock:
+            self._config_report = report
+            for link in self._connections.values():
+                for channel in link.channels:
+                    channel.hello.config.CopyFrom(report)
 
     def set_protocol_version(self, protocol_version: int) -> None:
         """Sets the protocol version that is announced at the start of every new stream."""

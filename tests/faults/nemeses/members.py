@@ -55,6 +55,7 @@ def add_member(ctx: FaultContext, number: int, observers: list[int]) -> None:
         observers,
     )
     node_id = ctx.cluster.node_id(number)
+    ctx.cluster.list_all_nodes()
     change_membership(ctx, lambda client: client.cluster.promote(node_id), node.name, "voter", observers)
     node.arguments = []
 

@@ -4,8 +4,10 @@ from functools import partial
 
 import pytest
 
-from tests.integration.node.helpers import FAST_TIMERS, run_cli, send_rest, wait_log
-from tests.integration.node.membership import change_membership, get_members, get_node_id, wait_members
+from rocinante.client import Client
+from rocinante.errors import FailedPrecondition
+from tests.integration.node.helpers import FAST_TIMERS, reload_config, run_cli, send_rest, wait_log
+from tests.integration.node.membership import change_membership, get_members, get_node_id
 from tests.support.cluster import ADDRESS, Cluster
 
 pytestmark = pytest.mark.slow
@@ -75,30 +77,44 @@ def test_first_start_follows_a_shortened_list(tmp_path):
         assert get_members(cluster, 2) == {"node1": "voter", "node2": "voter"}
 
 
-def test_wiped_node_whose_file_lists_only_itself_rejoins_the_grown_cluster(tmp_path):
+def test_learner_votes_only_once_every_voter_lists_it(tmp_path):
+    def is_refused():
+        result = run_cli("members", "promote", "node2", "-c", cluster.endpoint(1))
+        assert result.returncode != 0
+        return "the `controllers` of node1, and reload" in " ".join(result.stderr.split())
+
     with Cluster(tmp_path, nodes=1, timers=FAST_TIMERS) as cluster:
         cluster.start()
         cluster.put(1, "old", "v")
-        members = {"node1": "voter"}
-        for node in (cluster.add(), cluster.add()):
-            node.config, node.arguments = tmp_path / "grown.yaml", ["--join"]
-            cluster.write_config(node.config)
-            add = partial(add_member, node=node)
-            change_membership(cluster, add, members | {node.name: "learner"}, [1])
-            cluster.start(node.number)
-            members[node.name] = "voter"
-            change_membership(
-                cluster,
-                lambda client, node=node: client.cluster.promote(get_node_id(cluster, node.number)),
-                members,
-                [1],
-            )
-        wait_members(cluster, members, [2, 3])
-        cluster.kill(1)
-        cluster.wipe(1)
-        cluster.start(1)
-        assert cluster.get(1, "old") == "v"
-        cluster.wait_voting()
+        outdated = cluster.config.read_text()
+        node = cluster.add()
+        with Client(cluster.endpoint(1)) as client, pytest.raises(FailedPrecondition, match="`controllers` of node1"):
+            client.cluster.add(ADDRESS, node.grpc, name=node.name, rest=node.rest, voter=True)
+        node.config, node.arguments = tmp_path / "grown.yaml", ["--join"]
+        cluster.write_config(node.config)
+        change_membership(cluster, partial(add_member, node=node), {"node1": "voter", "node2": "learner"}, [1])
+        cluster.start(2)
+        cluster.wait_until(is_refused, "the promotion is refused")
+
+        cluster.list_all_nodes()
+        voters = {"node1": "voter", "node2": "voter"}
+        change_membership(cluster, lambda client: client.cluster.promote(get_node_id(cluster, 2)), voters, [1, 2])
+        assert "require a restart" not in cluster.nodes[1].log.read_text()
+
+        cluster.config.write_text(outdated)
+        reload_config(cluster, 1, "configuration reloaded")
+        wait_status(cluster, 2, "the `controllers` in the YAML of node1 lack the voter node2")
+
+
+def test_status_fails_if_its_addresses_have_different_histories(tmp_path):
+    with Cluster(tmp_path / "a", nodes=1) as first, Cluster(tmp_path / "b", nodes=1) as second:
+        for cluster in first, second:
+            cluster.start()
+            cluster.put(1, "key", "v")
+        result = run_cli("status", "-c", f"{first.endpoint(1)},{second.endpoint(1)}")
+        assert result.returncode == 1
+        assert "2 separate clusters" in " ".join(result.stderr.split())
+        assert run_cli("status", "-c", f"{first.endpoint(1)},localhost:{first.nodes[1].grpc}").returncode == 0
 
 
 def test_empty_majority_serves_nothing_until_a_disk_returns(stopped):

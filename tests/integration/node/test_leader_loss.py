@@ -219,10 +219,10 @@ def test_follower_accepts_leader_added_while_offline(tmp_path: Path) -> None:
     with Cluster(tmp_path, timers={"electionMs": 3000}) as cluster:
         cluster.start()
         absent = other_nodes(cluster, cluster.wait_leader())[0]
-        cluster.kill(absent)
         node = cluster.add()
-        node.config = tmp_path / "with-node4.yaml"
-        cluster.write_config(node.config)
+        cluster.list_all_nodes()
+        wait_log(cluster, absent, "configuration reloaded")
+        cluster.stop(absent)
         node.arguments = ["--join"]
         cluster.start(4)
         running = other_nodes(cluster, absent)

@@ -80,6 +80,7 @@ def test_promoted_learner_counts_toward_quorum(changing_cluster: Cluster) -> Non
         with pytest.raises(NotFound):
             client.cluster.promote(12345)
     node4 = get_node_id(changing_cluster, 4)
+    changing_cluster.list_all_nodes()
     expected = {f"node{number}": "voter" for number in (1, 2, 3, 4)}
     change_membership(
         changing_cluster,
@@ -190,6 +191,7 @@ def test_unstarted_learner_cannot_be_promoted(tmp_path: Path) -> None:
         cluster.write_config(node.config)
         node.arguments = ["--join"]
         cluster.start(2)
+        cluster.list_all_nodes()
         node2 = get_node_id(cluster, 2)
         change_membership(cluster, lambda c: c.cluster.promote(node2), {"node1": "voter", "node2": "voter"}, [1, 2])
         cluster.put(2, "promotion/both", "v")

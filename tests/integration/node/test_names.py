@@ -81,6 +81,7 @@ def test_cluster_migrates_from_ips_to_host_names(tmp_path: Path, capfd: pytest.C
                 cluster.write_config(node.config)
                 node.arguments = ["--join"]
                 cluster.start(node.number)
+                cluster.list_all_nodes()
                 cluster.wait_until(partial(try_promote, cluster, node), f"{node.name} is a voter again")
                 wait_fully_connected(cluster)
             writers.wait_more(20)

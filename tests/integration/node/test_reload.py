@@ -63,6 +63,11 @@ CASES = [
         [],
         ["timers.tickMs", "timers.heartbeatMs", "timers.electionMs"],
     ),
+    (
+        replace(BASE, controllers=(*BASE.controllers, NodeConfig("node2", "127.0.0.1", 35002, 8002))),
+        ["controllers"],
+        [],
+    ),
     (BASE, [], []),
 ]
 
@@ -71,11 +76,11 @@ CASES = [
 def test_reload_separates_applied_options_from_those_requiring_restart(
     new_config: ClusterConfig, changed: list[str], needs_restart: list[str]
 ) -> None:
-    first_plan = plan_reload(BASE, new_config)
+    first_plan = plan_reload(BASE, new_config, BASE.controllers[0].id)
     assert [text.split()[0] for text in first_plan.changed] == changed
     assert [text.split()[0] for text in first_plan.needs_restart] == needs_restart
     assert first_plan.raft_options == build_raft_options(first_plan.running)
-    second_plan = plan_reload(first_plan.running, new_config)
+    second_plan = plan_reload(first_plan.running, new_config, BASE.controllers[0].id)
     assert second_plan.changed == ()
     assert second_plan.needs_restart == first_plan.needs_restart, "should be reported until the node restarts"
 

@@ -111,15 +111,19 @@ def test_restored_and_old_nodes_reject_each_other(scenario: RestoreScenario) -> 
 
 def test_wiped_node_joins_restored_cluster(scenario: RestoreScenario) -> None:
     cluster = scenario.cluster
-    cluster.kill(3)
+    for number in cluster.nodes:
+        cluster.kill(number)
     cluster.wipe(3)
     cluster.start(3)
-    cluster.wait_until(lambda: cluster.status(3)["lineage"] == "second", "node3 adopts the new lineage")
+    cluster.kill(3)
+    cluster.start(3)  # it has never reached a peer, and has stored the ID of a cluster that was not restored
+    pid = cluster.pid(3)
+    cluster.start(1, 2)
+    cluster.wait_until(lambda: (cluster.nodes[3].status() or {}).get("lineage") == "second", "node3 has the lineage")
+    cluster.wait_voting()
     assert cluster.get(3, "key-7") == "before"
     cluster.wait_equal_digests()
-    assert (
-        "was restored with lineage 'second'; this node has no data and will join it" in cluster.nodes[3].log.read_text()
-    )
+    assert cluster.pid(3) == pid
 
 
 def test_restore_contains_only_saved_data(scenario: RestoreScenario) -> None:
@@ -220,6 +224,45 @@ def test_restoring_old_backup_expires_overdue_flows_and_keeps_sessions(tmp_path:
 
 
 @requires("etcdctl")
+def read_event_stream(cluster: Cluster, position: str, until: bytes | tuple[bytes, ...]) -> str:
+    request = urllib.request.Request(f"{cluster.url(1)}/v1/events?types=kv", headers={"Last-Event-ID": position})
+    with urllib.request.urlopen(request, timeout=30) as events:
+        lines = [events.readline()]
+        while lines[-1] and not lines[-1].startswith(until):
+            lines.append(events.readline())
+        return lines[-1].decode().strip()
+
+
+@pytest.mark.parametrize("loss", ["second restore", "wipe"])
+def test_position_of_a_lost_history_is_rejected(tmp_path: Path, loss: str) -> None:
+    def start_again(lineage: str, flow_count: int) -> None:
+        cluster.kill(1)
+        cluster.wipe(1)
+        if loss == "second restore":
+            restore_node(cluster, backup, 1, lineage)
+        cluster.start(1)
+        with Client(cluster.endpoint(1)) as client:
+            for port in range(flow_count):
+                client.flows.put(FlowRecord(FlowTuple.from_text("tcp", f"192.0.2.1:{1000 + port}", "192.0.2.2:80")))
+
+    backup = tmp_path / "backup.snap"
+    with Cluster(tmp_path, nodes=1) as cluster:
+        watch = "flow", "watch", "-c", cluster.endpoint(1), "-n", "1", "--from-index"
+        cluster.start()
+        run_cli_json("snapshot", "save", str(backup), "-c", cluster.endpoint(1))
+        start_again("first", 10)
+        event_id = read_event_stream(cluster, "", b"id: ").removeprefix("id: ")
+        index = int(event_id.partition("-")[0])
+        position = run_cli_json(*watch, str(index - 5))["position"]
+        assert run_cli_json(*watch, position)["index"] > int(position.partition("-")[0])
+        assert read_event_stream(cluster, event_id, (b"event: ", b"id: ")) != "event: fell-behind"
+
+        start_again("second", 40)
+        for lost in (event_id, position, *[str(index)] * (loss == "second restore")):
+            assert read_event_stream(cluster, lost, (b"event: ", b"id: ")) == "event: fell-behind"
+            assert "restart the watch with a snapshot" in " ".join(run_cli(*watch, lost).stderr.split())
+
+
 def test_restore_keeps_users_and_leases(tmp_path: Path) -> None:
     with Cluster(tmp_path, nodes=1) as cluster:
 

@@ -3,6 +3,7 @@
 from unittest import mock
 
 from rocinante.cli import backend, backend_wait
+from rocinante.coded_text import CodedText
 from tests.unit.server.monitoring.idle_gateways import Gateways
 
 
@@ -10,7 +11,7 @@ def test_idle_time_is_not_printed_at_each_change(monkeypatch, capsys):
     monkeypatch.setattr(backend_wait, "POLL_INTERVAL_S", 0)
     wait = backend_wait.Wait(mock.Mock(), 60)
     for count, age in (4, "30 s"), (3, "39 s"), (3, "2 min"):
-        cause = f"the remaining {count} connections have had no packet for at least {age}"
+        cause = CodedText("connections-idle", f"the remaining {count} connections have had no packet for {age}")
         wait.pause(backend_wait.Obstacle("a backend", [cause]))
     assert capsys.readouterr().err.count("no packet") == 1
 

@@ -10,6 +10,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from rocinante import error_fragments, limits
+from rocinante.coded_text import get_code
 from rocinante.errors import InvalidArgument, Unavailable
 from rocinante.formats.agents import (
     BALANCER_KIND,
@@ -177,6 +178,8 @@ def status_to_message(status: NodeStatus) -> pb.StatusResponse:
         version=__version__,
         protocol_version=PROTOCOL_VERSION,
         upgrade_pending=status.upgrade_held,
+        not_ready_code=get_code(status.not_ready_reason),
+        alarm_codes=map(get_code, status.alarms),
         peers=[
             pb.PeerStatus(
                 **_attributes_for_message(pb.PeerStatus, peer.member) | _attributes_for_message(pb.PeerStatus, peer)

@@ -1,19 +1,19 @@
 """The `/v1/events` route, which streams changes as server-sent events (HTML standard, section 9.2).
 
-    event: kv           a change to one key                           id: the log index
-    event: flow         flows were written, deleted or expired        id: the log index
-    event: stick        stick table entries were written or cleared   id: the log index (only on request)
+    event: kv           a change to one key                           id: the position
+    event: flow         flows were written, deleted or expired        id: the position
+    event: stick        stick table entries were written or cleared   id: the position (only on request)
     event: role         this node's role, term or leader changed (also sent once at the start)
     event: status       `/v1/status` and counts since the stream began, once per second (only on request)
     event: fell-behind  the stream ends: the client was too slow, or requested changes that are no longer kept
 
 The flow list filters also apply here. Only the key of a deleted flow is known, so filters can match only the key.
 
-Several events can share a log index. Only the last one carries the `id`, so `Last-Event-ID` always identifies a log
-entry that was received in full. A stream of changes starts with a bare `id`, and repeats one periodically while there
-are no events for the client. Under the standard this is not an event, but it advances `Last-Event-ID`, so the client
-can resume from there on any node. `fell-behind` carries the currently applied index, so a client that reloads the state
-and reconnects misses nothing.
+A position is a log index with its history (`formats/log_position.py`). Several events can share one.
+Only the last one carries the `id`, so `Last-Event-ID` always identifies a log entry that was received in full. A stream
+of changes starts with a bare `id`, and repeats one periodically while there are no events for the client. Under the
+standard this is not an event, but it advances `Last-Event-ID`, so the client can resume from there on any node.
+`fell-behind` carries the current position, so a client that reloads the state and reconnects misses nothing.
 
 A node that is not ready sends only `role` and `status`. Each stream occupies a thread and counts against the same limit
 as watches (see `workers.py`)."""
@@ -34,13 +34,13 @@ from rocinante.flows.key import unmap_key
 from rocinante.flows.matching import filter_batch, filter_keys
 from rocinante.formats.flow_json import record_to_json
 from rocinante.formats.key_json import kv_to_json
+from rocinante.formats.log_position import POSITION_PATTERN, LogPosition
 from rocinante.formats.stick_table_json import entry_data_to_json
 from rocinante.pb.etcd import kv_pb2
-from rocinante.server.api.handlers.cluster import get_hidden_kinds
-from rocinante.server.api.handlers.context import parse_integer
+from rocinante.server.api.handlers.cluster import get_hidden_kinds, has_lost_position
 from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.cluster import build_status_payload
-from rocinante.server.api.rest.context import RestContext, wait_for_result
+from rocinante.server.api.rest.context import RestContext
 from rocinante.server.api.rest.flows import FILTER
 from rocinante.server.api.rest.http import RestResponse, StreamingBody, head_response
 from rocinante.server.api.rest.kv import PREFIX
@@ -65,12 +65,13 @@ from rocinante.tables.events import FlowChangeEvent, FlowChangeKind, FlowKeyBuff
 
 EVENT_TYPES: Final = ("kv", "flow", "stick", "role", "status")
 DEFAULT_TYPES: Final = ("kv", "flow", "role")
-_INDEX_MAX: Final = 2**63 - 1
-_INDEX_SCHEMA: Final = {"type": "integer", "minimum": 0, "maximum": _INDEX_MAX}
+_POSITION_SCHEMA: Final = STRING | {"pattern": f"^{POSITION_PATTERN}$"}
+_LOST_POSITION: Final = "the cluster was wiped, restored or rolled back, or the position belongs to another cluster"
+_NOW: Final = LogPosition()
 ALL_FLOWS: Final = FlowFilter().for_request()
 CHUNK_BYTES: Final = 64 * limits.KIB
 EVENT_STREAM_TYPE: Final = "text/event-stream"
-_EXAMPLE: Final = 'event: kv\ndata: {"type":"put","revision":7,"key":"a"}\nid: 12\n\n'
+_EXAMPLE: Final = 'event: kv\ndata: {"type":"put","revision":7,"key":"a"}\nid: 12-5f0e3c2b9a71d846000000000000000c\n\n'
 STREAM_PREAMBLE: Final = b"retry: 2000\n\n"
 HEARTBEAT: Final = b": still here\n\n"
 _PROGRESS_INTERVAL_S: Final = 0.5
@@ -86,10 +87,10 @@ def _parse_event_types(ctx: RestContext) -> list[str]:
     return types
 
 
-def _parse_from_index(ctx: RestContext) -> int:
-    header = ctx.header("last-event-id")
-    last_event_id = parse_integer("Last-Event-ID", header, minimum=0, maximum=_INDEX_MAX) if header else 0
-    return last_event_id or ctx.query.get_int("from_index", 0, maximum=_INDEX_MAX)
+def _parse_position(ctx: RestContext) -> LogPosition:
+    requested = LogPosition.parse("from_index", ctx.query.get_text("from_index") or "0")
+    last_event = LogPosition.parse("Last-Event-ID", ctx.header("last-event-id") or "0")
+    return last_event if last_event.log_index else requested
 
 
 TYPES_PARAM: Final = RouteParameter(
@@ -103,15 +104,15 @@ FLOW_DETAIL: Final = choice_param(
 )
 TABLE: Final = text_param("table", "Send stick events only for this table")
 FROM_INDEX: Final = RouteParameter(
-    _parse_from_index,
+    _parse_position,
     build_param_spec(
         "from_index",
         "query",
-        _INDEX_SCHEMA | {"default": 0},
-        "Send the changes after this log index; 0 starts at the current index",
+        _POSITION_SCHEMA | {"default": "0"},
+        "Send the changes after this position: the `id` of an event, or a log index. 0 starts at the current one",
     ),
     build_param_spec(
-        "Last-Event-ID", "header", _INDEX_SCHEMA, "Overrides `from_index`; browsers send it when they reconnect"
+        "Last-Event-ID", "header", _POSITION_SCHEMA, "Overrides `from_index`; browsers send it when they reconnect"
     ),
 )
 STREAM_RESPONSE: Final = response_spec(
@@ -126,7 +127,7 @@ class EventSubscription:
     types: frozenset[str]
     prefix: bytes = b""
     summary: bool = False
-    from_index: int = 0
+    position: LogPosition = _NOW
     flows: FlowFilter = ALL_FLOWS
     table: str = ""
     """The name of a stick table, or "" for all tables."""
@@ -218,12 +219,10 @@ class EventStream:
         self._sent_index, self._index_sent_at_s = 0, 0.0
         """The last log index sent to the client, from which it would resume, and the time when it was sent."""
         try:
-            if self._includes_data_changes and subscription.from_index > server.node.status().applied:
-                # The index came from a node that is ahead of this one, so wait until all committed entries are applied
-                # here.
-                timeout_s = limits.REQUEST_TIMEOUT_S
-                wait_for_result(server.node.read(timeout_s=timeout_s), timeout_s, is_write=False)
-            self._watch = self._open_watch(subscription.from_index)
+            if self._includes_data_changes and ctx.run_synchronously(has_lost_position(ctx, *subscription.position)):
+                self._fell_behind_reason = _LOST_POSITION
+            else:
+                self._watch = self._open_watch(subscription.position.log_index)
         except OutOfRange as error:
             self._fell_behind_reason = error.message
         except Unavailable:
@@ -277,7 +276,8 @@ class EventStream:
                 return  # the node is stopping
         if self._fell_behind_reason:
             index = self._server.node.status().applied
-            yield _encode_event("fell-behind", {"message": self._fell_behind_reason, "index": index}, index)
+            payload = {"message": self._fell_behind_reason, "index": index}
+            yield _encode_event_fields("fell-behind", payload) + self._encode_event_id(index)
 
     def _run_iteration(self) -> Iterator[bytes]:
         """Runs one iteration of the stream and yields its chunks. The wait for changes is short, so that the role, the
@@ -325,7 +325,7 @@ class EventStream:
 
     def _encode_event_id(self, index: int) -> bytes:
         self._sent_index, self._index_sent_at_s = index, time.monotonic()
-        return b"id: %d\n\n" % index
+        return f"id: {LogPosition(index, self._server.node.state.history_token(index))}\n\n".encode()
 
     def _poll_status(self) -> Iterator[bytes]:
         now_s = time.monotonic()
@@ -484,5 +484,5 @@ def _encode_event_fields(name: str, payload: dict[str, Any]) -> bytes:
     return f"event: {name}\ndata: {data}\n".encode()
 
 
-def _encode_event(name: str, payload: dict[str, Any], event_id: int | None = None) -> bytes:
-    return _encode_event_fields(name, payload) + (b"" if event_id is None else b"id: %d\n" % event_id) + b"\n"
+def _encode_event(name: str, payload: dict[str, Any]) -> bytes:
+    return _encode_event_fields(name, payload) + b"\n"

@@ -2,7 +2,7 @@
 
 import math
 import re
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Sequence
 from functools import partial
 from time import monotonic
@@ -408,7 +408,10 @@ def _wait_applied(ctx: RestContext, index: int, datacenter: str, deadline_s: flo
 def _parse_records(body: bytes, records_max: int = limits.FLOW_BATCH_RECORDS_MAX) -> list[FlowRecord]:
     """Parses flow records from a JSON body that is either a list or a `list_flows` response. Raises InvalidArgument
     naming the invalid element and field."""
-    items = iter_json_array(_extract_flow_list(body), records_max, "flows")
+    flow_list = _extract_flow_list(body)
+    if flow_list.count(b"{") > records_max:  # counting takes a fraction of the time of the conversion
+        deque(iter_json_array(flow_list, records_max, "flows"), maxlen=0)
+    items = iter_json_array(flow_list, records_max, "flows")
     return [record_from_json(item, f"flows[{position}]", 0) for position, item in enumerate(items)]
 
 

@@ -9,7 +9,7 @@ that may not read `/v1/status` learns only the kind of problem."""
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from rocinante.error_fragments import Alarm
+from rocinante.coded_text import get_code
 from rocinante.server.api.rest import constants
 from rocinante.server.api.rest.context import RestContext
 from rocinante.server.api.rest.http import RestResponse, text_response
@@ -122,10 +122,7 @@ def _may_read_status(ctx: RestContext) -> bool:
 
 
 def _get_alarm_kind(alarm: str) -> str:
-    if not alarm:
-        return ""
-    kind = Alarm.from_message(alarm)
-    return kind.name.lower().replace("_", "-") if kind else "alarm"
+    return alarm and (get_code(alarm) or "alarm")
 
 
 def _add_allow_header(response: RestResponse) -> RestResponse:

@@ -173,7 +173,7 @@ class DrainController:
 
         Blocks the calling thread until no requests remain or the timeout expires. Reads get a shorter timeout, because
         another node can serve a rejected read without any loss."""
-        self._admission.drain_reason = "the node is stopping"
+        self._admission.drain_reason = error_fragments.NODE_STOPPING
         self._admission.stopping.set()
         self.redirect_clients()
 
@@ -199,7 +199,7 @@ class DrainController:
         and added again also sees its old removal while it catches up with the log, before it reaches the addition."""
         if not self._admission.removed:
             if self.server is not None and self._admission.replayed.is_set():
-                self._admission.drain_reason = f"the node was {error_fragments.REMOVED}"
+                self._admission.drain_reason = error_fragments.NODE_REMOVED
                 threading.Thread(target=self.redirect_clients, name="grpc-switch", daemon=True).start()
             self._admission.removed = True
             logger.warning("this node was removed from the cluster and no longer serves requests")
@@ -228,4 +228,4 @@ class DrainController:
             self._driver.call_later(constants.REMOVED_LINGER_S, self._maybe_complete_removal)
             return
         self.removal_complete = True
-        self._suspend_raft(f"the node was {error_fragments.REMOVED}")
+        self._suspend_raft(error_fragments.NODE_REMOVED)

@@ -19,7 +19,7 @@ would follow the leadership from node to node."""
 
 def classify_alarms(alarms: Iterable[str]) -> Impairment:
     """Returns the most severe impairment that the alarm messages imply."""
-    levels = (_IMPAIRMENTS[kind] for kind in map(Alarm.from_message, alarms) if kind in _IMPAIRMENTS)
+    levels = (_IMPAIRMENTS[kind] for kind in map(Alarm.of, alarms) if kind in _IMPAIRMENTS)
     return max(levels, default=Impairment.HEALTHY)
 
 

@@ -54,8 +54,8 @@ class LogConflictGuard:
         return True
 
     def _raise_alarm(self) -> None:
-        self._admission.log_conflict = (
-            f"{Alarm.LOG_CONFLICT} with the leader's log ({self._core.log_conflict}), so this node may have writes "
+        self._admission.log_conflict = Alarm.LOG_CONFLICT.describe(
+            f" with the leader's log ({self._core.log_conflict}), so this node may have writes "
             "that the cluster has lost: stop the node, move its data directory to a safe place, then start it again"
         )
         logger.error("ALARM: %s", self._admission.log_conflict)

@@ -22,6 +22,7 @@ from rocinante.raft.types import (
 )
 from rocinante.server.interfaces import ClusterMember
 from rocinante.server.node import constants
+from rocinante.server.node.config_reports import ConfigReports
 from rocinante.server.node.persistence.apply import RestoreRequest
 from rocinante.server.node.persistence.snapshot_stream import (
     decode_members,
@@ -48,7 +49,9 @@ class MembershipManager:
         *,
         transport: PeerTransport,
         snapshots: SnapshotStore,
+        reports: ConfigReports,
     ) -> None:
+        self._reports = reports
         self._node_id = node_id
         self._transport = transport
         self._snapshots = snapshots
@@ -105,6 +108,7 @@ class MembershipManager:
             if node_id not in config.members and node_id not in self._provisional_peers:
                 self._transport.remove_peer(node_id)
         self.connect_members()
+        self._reports.on_change()  # the majority may be another one now
         if self._node_id in config.members:
             self._removal_confirmed_by.clear()
             self.on_confirmed_member()
@@ -194,6 +198,8 @@ class MembershipManager:
             raise AlreadyExists(f"{member.endpoint} is already a member")
         if any(existing.name == member.name for existing in self.published[0]):
             raise AlreadyExists(f"name: {member.name!r} is already used by another member")
+        if voter:
+            self._require_listed(member.id, member.name)
         kind = ConfigChangeKind.ADD_VOTER if voter else ConfigChangeKind.ADD_LEARNER
         return self._propose_config_change(
             core, ConfigChange((SingleConfigChange(kind, member.id),), context=encode_members([member]))
@@ -225,9 +231,33 @@ class MembershipManager:
             # A new node does not vote until it has caught up (see recovery.py), so promoting it now would only increase
             # the quorum size.
             raise FailedPrecondition(f"{self.get_member_name(node_id)} is still catching up; try again shortly")
+        self._require_listed(node_id, self.get_member_name(node_id))
         return self._propose_config_change(
             core, ConfigChange((SingleConfigChange(ConfigChangeKind.ADD_VOTER, node_id),))
         )
+
+    def _require_listed(self, node_id: int, name: str) -> None:
+        """Raises FailedPrecondition unless the voters and a new one all list each other. After a loss of data, a node
+        would otherwise take the nodes of its YAML for the whole cluster, and start a second one (recovery.py)."""
+        if not self._reports.own.controllers:
+            return  # a supervisor decides when a node may start a cluster
+        reports = {**self._reports.peers, self._node_id: self._reports.own}
+        voters = self._config.voters
+        if silent := sorted(map(self.get_member_name, voters - reports.keys())):
+            raise FailedPrecondition(
+                f"{name} cannot vote yet, because it is unknown whether the `controllers` of {', '.join(silent)} list "
+                "it; start or remove that member first"
+            )
+        outdated = [
+            self.get_member_name(member)
+            for member in voters | {node_id}
+            if (report := reports.get(member)) and report.omits(voters | {node_id})
+        ]
+        if outdated:
+            raise FailedPrecondition(
+                f"{name} cannot vote yet: list it and all voters in the `controllers` of "
+                f"{', '.join(sorted(outdated))}, and reload the configuration there"
+            )
 
     @staticmethod
     def _is_learner_lagging(core: Raft, match: int) -> bool:

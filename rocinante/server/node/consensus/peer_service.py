@@ -18,6 +18,7 @@ from typing import Final, NoReturn
 from google.protobuf.message import DecodeError
 from google.protobuf.message import Message as ProtoMessage
 
+from rocinante.coded_text import CodedText, get_code
 from rocinante.errors import StorageError
 from rocinante.identity import format_id, server_id
 from rocinante.net.client import CallFailed
@@ -27,8 +28,9 @@ from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
 from rocinante.raft.membership import decode_change
 from rocinante.raft.types import EntryKind, Message, MessageType, RaftRole, SnapshotMeta
-from rocinante.server.interfaces import ClusterMember
+from rocinante.server.interfaces import ClusterMember, PeerRejection
 from rocinante.server.node import constants
+from rocinante.server.node.config_reports import ConfigReports
 from rocinante.server.node.consensus.membership import MembershipManager
 from rocinante.server.node.fatal import abort_process
 from rocinante.server.node.persistence.snapshot_stream import SnapshotValidator, decode_members
@@ -36,7 +38,7 @@ from rocinante.server.node.requests.admission import IngressQueue
 from rocinante.server.node.requests.read_index import AppliedIndexTracker
 from rocinante.server.peers import MalformedPeerMessage, PeerTransport, decode_message
 from rocinante.server.peers import constants as peers_constants
-from rocinante.server.peers.channel import EXCHANGE_METHOD, METADATA_NOT_MEMBER
+from rocinante.server.peers.channel import EXCHANGE_METHOD, METADATA_NOT_MEMBER, METADATA_REJECTION
 from rocinante.server.peers.codec import decode_config
 from rocinante.server.peers.transport import INSTALL_SNAPSHOT_METHOD
 from rocinante.state import command
@@ -48,9 +50,10 @@ lazy from rocinante.server.node.bootstrap import StartupState
 
 logger = logging.getLogger(__name__)
 
-_DIVERGED: Final = (
+_DIVERGED: Final = CodedText(
+    PeerRejection.DATA_DIFFERS,
     "history: the two nodes have the data of different clusters, which were started empty or restored separately. "
-    "Stop the node whose data is unwanted, move its data directory away, and start it with all members listed"
+    "Stop the node whose data is unwanted, move its data directory away, and start it with all members listed",
 )
 _PUBLIC_ROLE_NAMES: Final = frozenset(role.public_name for role in RaftRole)
 
@@ -67,7 +70,11 @@ class PeerService:
         applied: AppliedIndexTracker,
         transport: PeerTransport,
         membership: MembershipManager,
+        reports: ConfigReports,
     ) -> None:
+        self._reports = reports
+        self.foreign_endpoint = ""
+        """The last sender that had this node as a member, but another cluster ID (`server/daemon/lineage.py`)."""
         self._identity = opened.identity
         self._state = opened.state
         self._history = opened.history
@@ -99,6 +106,8 @@ class PeerService:
         is accepted."""
         identity, cluster_version = self._identity, self._state.cluster_version.number
         if hello.cluster_id != identity.cluster_id:
+            if hello.to == identity.node_id:
+                self.foreign_endpoint = ClusterMember(hello.sender, hello.name, hello.address, hello.port, 0).endpoint
             return (
                 f"cluster_id: {format_id(hello.cluster_id)} does not match the local cluster ID "
                 f"{format_id(identity.cluster_id)}"
@@ -133,6 +142,7 @@ class PeerService:
             return _DIVERGED
         if not self._membership.is_known(hello.sender):
             self._unknown_peers.record_hello(hello)
+        self._reports.record(hello.sender, hello.config)
         self._transport.on_peer_connected(hello.sender)
         return ""
 
@@ -148,8 +158,7 @@ class PeerService:
 
     def _check_hello(self, hello: pb.Hello) -> None:
         if reason := self.validate_hello(hello):
-            self._record_rejection(hello.sender, reason)
-            raise CallFailed(GrpcStatus.FAILED_PRECONDITION, reason)
+            self._reject(hello.sender, reason)
         self._check_member(hello.sender)
 
     def _check_member(self, sender: int) -> None:
@@ -158,21 +167,21 @@ class PeerService:
         The check runs for each batch. A removed node is not sent the entry that removes it, so it learns of its removal
         from this rejection. A stream also ends if one of its nodes has since joined another history."""
         if self._history.has_diverged(sender):
-            self._record_rejection(sender, _DIVERGED)
-            raise CallFailed(GrpcStatus.FAILED_PRECONDITION, _DIVERGED)
+            self._reject(sender, _DIVERGED)
         if applied_index := self.find_non_member_index(sender):
             reason = f"sender: {format_id(sender)} is not a member of this cluster; see `rocinante members add`"
-            self._record_rejection(sender, reason)
-            raise CallFailed(GrpcStatus.FAILED_PRECONDITION, reason, ((METADATA_NOT_MEMBER, str(applied_index)),))
+            self._reject(sender, reason, (METADATA_NOT_MEMBER, str(applied_index)))
 
-    def _record_rejection(self, sender: int, reason: str) -> None:
-        """Counts and logs the rejection of a peer. Repeated rejections for the same reason are logged only once."""
+    def _reject(self, sender: int, reason: str, *metadata: tuple[str, str]) -> NoReturn:
+        """Ends a peer's stream. Repeated rejections for the same reason are logged only once."""
         self.rejected_count += 1
         if self._logged_rejections.get(sender) != reason:
             if len(self._logged_rejections) >= peers_constants.PEER_LOGGED_ERRORS_MAX:
                 self._logged_rejections.clear()
             self._logged_rejections[sender] = reason
             logger.warning("rejected peer %s: %s", format_id(sender), reason)
+        code = METADATA_REJECTION, get_code(reason) or PeerRejection.OTHER
+        raise CallFailed(GrpcStatus.FAILED_PRECONDITION, reason, (code, *metadata))
 
     # --- messages
 
@@ -196,10 +205,15 @@ class PeerService:
                     raise MalformedPeerMessage("hello: missing in the first batch")
                 self._check_hello(batch.hello)
                 sender = batch.hello.sender
+                self._reports.count_stream(sender, 1)
             self._check_member(sender)
             self.receive_messages(sender, batch.messages)
 
-        await for_each_request(requests, handle_batch)
+        try:
+            await for_each_request(requests, handle_batch)
+        finally:
+            if sender:
+                self._reports.count_stream(sender, -1)
 
     def receive_messages(self, sender: int, messages: Sequence[pb.PeerMessage]) -> None:
         """Validates a peer's messages and queues them for the driver. Raises `MalformedPeerMessage`, which closes the
@@ -226,6 +240,7 @@ class PeerService:
                 frames.append((sender, frame))
                 if frame.HasField("info"):
                     self._history.record_peer(sender, frame.info)
+                    self._reports.record(sender, frame.info.config)
         if self._history.admits(sender):
             self._ingress.put_messages(raft_messages, frames)
         elif not self._history.has_diverged(sender):

@@ -7,8 +7,8 @@ so every node that starts without data neither votes nor campaigns until one of 
 - New cluster: every voter, including this node, is new, and all list the same voters. A new voter has only the
   cluster's initial data, which is either empty or the snapshot from which the cluster was restored. A majority would
   not be enough, because a silent voter may have the data. The voter with the lowest ID draws the history ID
-  (history.py), and the others wait for it. The list may also be outdated, so each node first listens for
-  `FOUNDING_DELAY_S`, in which the members of an existing cluster reconnect to it. None of them may have data.
+  (history.py), and the others wait for it. The list has all voters of an existing cluster, because no
+  member becomes a voter until every voter's list has it (membership.py).
 - Caught up: the node has reports from n // 2 + 1 other nodes, which intersect every quorum in which it may have voted.
   Its term is at least the highest of their terms. It has applied all committed entries, and all entries that the leader
   reported in its log, because an earlier acknowledgment may still reach the leader and commit one of them. The node
@@ -18,7 +18,6 @@ so every node that starts without data neither votes nor campaigns until one of 
 Until then, the node accepts and acknowledges entries as usual. A marker file preserves this state across restarts."""
 
 import logging
-import math
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -32,13 +31,11 @@ from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.core import Raft
 from rocinante.raft.types import Message, MessageType
 from rocinante.server.node.consensus.history import NO_HISTORY, UNNAMED_HISTORY, HistoryGuard
-from rocinante.server.peers.constants import PEER_REDIAL_MS_MAX
 
 logger = logging.getLogger(__name__)
 
 _ELECTION_MESSAGE_TYPES = frozenset({MessageType.VOTE, MessageType.PRE_VOTE, MessageType.TIMEOUT_NOW})
 
-FOUNDING_DELAY_S: Final = 2.5 * PEER_REDIAL_MS_MAX / 1000
 BOOTSTRAP_INDEX = 1
 """The index and term of the initial snapshot of every new cluster. That snapshot contains only the members."""
 CATCH_UP_MARKER_NAME: Final = "CATCHING-UP"
@@ -49,9 +46,6 @@ _LEADERLESS: Final = (
     "restore the cluster from a node that has it"
 )
 _REMEDY_FILE: Final = "correct the configuration file and restart the node"
-_UNLISTED: Final = (
-    f"it is a member of an existing cluster, whose nodes are missing from its controllers; {_REMEDY_FILE}"
-)
 _OTHER_CONTROLLERS: Final = (
     "it started with other controllers than the cluster has; correct the configuration file, empty the data directory "
     "and restart the node"
@@ -123,15 +117,11 @@ class DataLossRecovery:
         self.alarm_message = ""
         """A human-readable reason why votes are withheld, or "" if the node votes. Any thread may read it."""
         self.active = active
-        self._first_check_s = math.inf
-        self._has_listened = False
         self._target_index = 0
         self._adopted_term = 0
         """The term in which a vote for the leader was recorded but may not be durable yet, or 0."""
         self.withheld_votes = 0
         core.campaign_disabled = active
-        if active:
-            self._check_recovery_complete()
 
     def filter_message(self, message: Message) -> bool:
         """Returns whether a message may be passed to the core. Election messages are dropped during recovery.
@@ -158,12 +148,10 @@ class DataLossRecovery:
             self._peer_reports[sender] = info
         self._check_recovery_complete()
 
-    def check_progress(self, now_s: float) -> None:
+    def check_progress(self) -> None:
         """Checks whether the node has caught up after losing its data, so that its catch-up marker file can be removed.
         Runs periodically and whenever the Raft core makes progress."""
         if self.active:
-            self._first_check_s = min(self._first_check_s, now_s)
-            self._has_listened = now_s - self._first_check_s >= FOUNDING_DELAY_S
             self._check_recovery_complete()
         elif self._adopted_term:
             # Remove the marker only after the vote for the leader is durable. A node that restarts before then must not
@@ -180,7 +168,7 @@ class DataLossRecovery:
             info and not self._is_new(info.last_index, info.term) for info in reports.values()
         )
         obstacle = self._try_catch_up() if has_data or core.id not in core.config.voters else self._try_found(reports)
-        message = obstacle and f"{Alarm.CATCHING_UP}: {obstacle}"
+        message = obstacle and Alarm.CATCHING_UP.describe(f": {obstacle}")
         if message and message != self.alarm_message:
             logger.info("this node %s", message)
         self.alarm_message = message
@@ -195,8 +183,6 @@ class DataLossRecovery:
         """Ends the recovery if this is a new cluster. Otherwise returns what prevents that."""
         if others := [peer for peer, info in reports.items() if info and self._lists_other_voters(info)]:
             return f"{self._list_peers(others)} started with other controllers than this node; {_REMEDY_FILE}"
-        if any(not self._is_new(info.last_index, info.term) for info in self._latest_reports.values()):
-            return _UNLISTED
         missing = [peer for peer, info in reports.items() if info is None]
         history = max([self._history.id, *(info.history for info in reports.values() if info)])
         founder = min([self._core.id, *(peer for peer, info in reports.items() if info and info.voters)])
@@ -204,8 +190,6 @@ class DataLossRecovery:
             missing = [founder]
         if missing:
             return f"a new cluster needs all its nodes for the first start; waiting for {self._list_peers(missing)}"
-        if not self._has_listened:
-            return "checking that no existing cluster has this node as a member"
         self._history.adopt(history or self._rng.randrange(UNNAMED_HISTORY + 1, 2**64))
         return self._finish_recovery("all voters are new, so this is a new cluster")
 

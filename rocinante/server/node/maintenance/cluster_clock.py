@@ -7,9 +7,9 @@ leader's proposals track the time of a majority of the voters (`voter_clocks.py`
 | offset of the majority's time            | cluster time                                           |
 | ---------------------------------------- | ------------------------------------------------------ |
 | up to CLOCK_SLEW_OFFSET_MAX_MS           | slews by CLOCK_SLEW_PERCENT of the elapsed time        |
-| up to CLOCK_JUMP_THRESHOLD_MS            | runs at double or half speed until they agree          |
+| up to CLOCK_JUMP_THRESHOLD_MS            | slews forward, or runs at half speed, until they agree |
 | larger, for less than CLOCK_HOLD_MS      | ignores the wall clocks; warning and alarm             |
-| larger and stable                        | runs at double or half speed until they agree          |
+| larger and stable                        | slews forward, or runs at half speed, until they agree |
 | ahead, after a full cluster outage       | steps forward, because the flows have aged as well     |
 | more than CLOCK_PLAUSIBLE_OFFSET_MS      | ignores the wall clocks, even after an outage; alarm   |
 
@@ -19,7 +19,7 @@ cases: the cluster time is before `CLOCK_EARLIEST_MS`, or the cluster has just b
 
 As a result, a minority of wrong clocks moves the cluster time only toward the correct time. If it is needed for a
 majority after an outage, it can shorten the step, so that flows expire late. While the cluster runs, not even a
-majority can make a flow expire before half of its timeout or after twice its timeout. Clocks that keep jumping never
+majority can shorten a lifetime by more than the slew, or extend it beyond its double. Clocks that keep jumping never
 become stable and are never followed. A host suspend looks like a jump, because the monotonic clock stops during it.
 
 `CLOCK_JUMP_THRESHOLD_MS` exceeds the usual lag of a new leader, which right after catching up knows only the last CLOCK
@@ -298,9 +298,9 @@ class ClusterClock:
         """Logs a message when the clock starts correcting an offset that is too small for an alarm."""
         is_correcting = constants.CLOCK_SLEW_OFFSET_MAX_MS < abs(offset_ms) <= constants.CLOCK_JUMP_THRESHOLD_MS
         if is_correcting and not self._is_correcting:
-            direction, speed = ("behind", "twice") if offset_ms > 0 else ("ahead of", "half")
+            direction, speed = ("behind", "slightly faster") if offset_ms > 0 else ("ahead of", "half as fast")
             logger.info(
-                "cluster time is %s %s a majority of the clocks; it will run %s as fast until they agree",
+                "cluster time is %s %s a majority of the clocks; it will run %s until they agree",
                 _format_offset(offset_ms),
                 direction,
                 speed,
@@ -316,7 +316,7 @@ class ClusterClock:
         alarm = _format_alarm(readings, wall_ms, now_ms) if self._host_jump.jump_ms else ""
         if self.alarm and not alarm:
             logger.info(f"{Alarm.CLOCK_OFF} close to the cluster time again")
-        elif alarm and (is_new_jump or Alarm.from_message(alarm) is not Alarm.from_message(self.alarm)):
+        elif alarm and (is_new_jump or Alarm.of(alarm) is not Alarm.of(self.alarm)):
             logger.warning("ALARM: %s", alarm)
         self.alarm = alarm
         offset_ms = _compute_majority_offset_ms(readings, now_ms)
@@ -336,25 +336,25 @@ def _format_alarm(readings: ClockReadings, wall_ms: int, now_ms: int) -> str:
     offset_text = _format_offset(wall_ms - now_ms)
     is_ahead = wall_ms > now_ms
     if not readings.confirms(wall_ms):
-        return (
-            f"{Alarm.CLOCK_OFF} {offset_text} {'ahead of' if is_ahead else 'behind'} the cluster time: flows expire by "
+        return Alarm.CLOCK_OFF.describe(
+            f" {offset_text} {'ahead of' if is_ahead else 'behind'} the cluster time: flows expire by "
             "the cluster time, which follows only a majority of the clocks; check NTP on all nodes"
         )
-    prefix = Alarm.TIME_BEHIND if is_ahead else f"{Alarm.TIME_AHEAD} of"
+    alarm, preposition = (Alarm.TIME_BEHIND, "") if is_ahead else (Alarm.TIME_AHEAD, " of")
     agreeing = readings.count_near(wall_ms)
     reference_clocks = f"the clocks of {agreeing} nodes" if agreeing > 1 else "the clock of this host"
-    return (
-        f"{prefix} {reference_clocks} by {offset_text}, so flows with a client-supplied deadline expire "
+    return alarm.describe(
+        f"{preposition} {reference_clocks} by {offset_text}, so flows with a client-supplied deadline expire "
         f"{'too late' if is_ahead else 'too early'}: check NTP, and if the clock is correct, run `rocinante time set`"
     )
 
 
 def _compute_adjustment_ms(offset_ms: int, elapsed_ms: int) -> int:
     """Returns how far to move the cluster time toward the majority's time after `elapsed_ms`, in milliseconds."""
-    if abs(offset_ms) <= constants.CLOCK_SLEW_OFFSET_MAX_MS:
+    if offset_ms >= -constants.CLOCK_SLEW_OFFSET_MAX_MS:  # a faster advance would end sessions early
         max_step_ms = elapsed_ms * constants.CLOCK_SLEW_PERCENT // 100
         return max(-max_step_ms, min(max_step_ms, offset_ms))
-    return min(offset_ms, elapsed_ms) if offset_ms > 0 else max(offset_ms, -(elapsed_ms // 2))
+    return max(offset_ms, -(elapsed_ms // 2))
 
 
 def _format_offset(offset_ms: int) -> str:

@@ -338,7 +338,7 @@ class Snapshotter:
 
     def _handle_write_error(self, error: Exception) -> None:
         """Raises the snapshot alarm and fails the current request. The log is kept until a later snapshot succeeds."""
-        alarm = f"{Alarm.NO_SNAPSHOT}, so the log keeps growing: {error}"
+        alarm = Alarm.NO_SNAPSHOT.describe(f", so the log keeps growing: {error}")
         if not self.alarm:
             logger.error("ALARM: %s", alarm)
         self.alarm = alarm

@@ -140,15 +140,15 @@ class AdmissionControl:
     def rejection_reason(self) -> str:
         """Reason why the node rejects client requests, or "" if it accepts them."""
         if self.stopping.is_set():
-            return "the node is stopping"
+            return error_fragments.NODE_STOPPING
         if self.log_conflict:
             return self.log_conflict
         if not self.replayed.is_set():
             # Check this before `removed`: the log may contain this node's removal, followed by its readmission.
-            return f"{error_fragments.STARTING}: replaying the log"
+            return error_fragments.NODE_STARTING
         if self.removed:
-            return f"the node was {error_fragments.REMOVED}"
-        return "" if self.enabled else error_fragments.GRPC_DISABLED
+            return error_fragments.NODE_REMOVED
+        return "" if self.enabled else error_fragments.NODE_DISABLED
 
     def deadline(self, timeout_s: float | None = None) -> float:
         """Returns the monotonic deadline for a request that starts now."""

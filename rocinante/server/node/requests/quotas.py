@@ -229,7 +229,7 @@ class QuotaManager:
         if disk_limit.reason:
             alarms.append(disk_limit.reason)
         if active := sorted({rpc_pb2.AlarmType.Name(alarm) for _, alarm in self._state.etcd_alarms}):
-            alarms.append(f"{Alarm.ETCD_ALARM} {' and '.join(active)}: key writes are rejected")
+            alarms.append(Alarm.ETCD_ALARM.describe(f" {' and '.join(active)}: key writes are rejected"))
         sizes = self._state.sizes()
         self.log_bytes = self._engine.log.size_bytes()
         config = self._admission.config
@@ -244,9 +244,9 @@ class QuotaManager:
         for (full, nearly_full), used, limit, unit, option in quotas:
             usage = f"{used} of {limit} {unit} ({option})"
             if used >= limit:
-                alarms.append(f"{full}: {usage}; new ones are rejected")
+                alarms.append(full.describe(f": {usage}; new ones are rejected"))
             elif used >= limit * constants.QUOTA_ALARM_RATIO:
-                alarms.append(f"{nearly_full}: {usage}")
+                alarms.append(nearly_full.describe(f": {usage}"))
             if used >= limit and full is Alarm.KEYS_FULL:
                 rejections.update(dict.fromkeys(_KEY_WRITE_KINDS, NO_SPACE_ERROR))
         if alarms and self._state.compaction_awaits_snapshot:
@@ -280,7 +280,8 @@ class QuotaManager:
             usage = f"{inodes} inodes free, {reserve} reserved"
         level = Impairment.NO_DELETES if is_full else Impairment.NO_WRITES
         condition = "while this node is the leader or is needed for a majority"
-        return _DiskLimit(level, f"{Alarm.DISK_FULL} ({usage}); {condition}, {_describe_rejected_writes(level)}")
+        alarm = Alarm.DISK_FULL.describe(f" ({usage}); {condition}, {_describe_rejected_writes(level)}")
+        return _DiskLimit(level, alarm)
 
     def _update_alarms(self, alarms: tuple[str, ...]) -> None:
         """Stores the current alarms and logs each one when it first appears. Later changes to its numbers are not
@@ -301,7 +302,7 @@ def _describe_rejected_writes(level: Impairment) -> str:
 def _alarm_key(alarm: str) -> str | None:
     """Returns the part of an alarm that stays constant while it is active. For etcd alarms, this includes their
     names."""
-    prefix = Alarm.from_message(alarm)
+    prefix = Alarm.of(alarm)
     return alarm if prefix is Alarm.ETCD_ALARM else prefix
 
 

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from rocinante.error_fragments import PEER_REJECTS, Alarm
+from rocinante.coded_text import CodedText, get_code
+from rocinante.error_fragments import Alarm
 from rocinante.formats.agents import AGENT_SILENT_MS, AgentView
 from rocinante.formats.health import BACKEND_GROWN, NODE_METRIC_NAMES, Alert, HealthLevel, HealthSummary
 from rocinante.server.interfaces import ClusterMember, LinkState, LinkView, NodeStatus, ObservedPeerStatus
@@ -119,7 +120,7 @@ def test_unresponsive_member_critical_when_quorum_at_risk(
     assert summary.concerns[0].since_ms == NOW_MS - 3_500
 
 
-DISK_FULL = f"{Alarm.DISK_FULL} (3 MiB free)"
+DISK_FULL = Alarm.DISK_FULL.describe(" (3 MiB free)")
 ONE_DOWN = (make_peer(2), make_peer(3, connected=False))
 FOUR_CUT_OFF = (make_peer(2), *(make_peer(number, connected=False) for number in (3, 4, 5)))
 
@@ -137,7 +138,7 @@ FOUR_CUT_OFF = (make_peer(2), *(make_peer(number, connected=False) for number in
         ({"peers": ONE_DOWN, "leader": 0}, "", "Writes are rejected."),
         ({"peers": (make_peer(2, role="leader"),), "leader": 0}, "", "node1 rejects writes."),
         ({"awaits_first_read": True}, "", "It is unknown whether writes are accepted."),
-        ({"peers": ONE_DOWN}, Alarm.FLOWS_FULL, "Writes are accepted, except for new flows."),
+        ({"peers": ONE_DOWN}, Alarm.FLOWS_FULL.describe(""), "Writes are accepted, except for new flows."),
     ],
 )
 def test_summary_says_whether_writes_are_accepted(changes: dict[str, Any], peer_alarm: str, sentence: str) -> None:
@@ -174,7 +175,8 @@ def test_starting_node_does_not_count_as_reaching_an_unheard_peer() -> None:
 
 
 def make_rejecting_peer(number: int, reason: str) -> ObservedPeerStatus:
-    return replace(make_peer(number, connected=False, heard_ms=-1), problem=f"{PEER_REJECTS}: {reason}")
+    problem = CodedText(get_code(reason) or "rejected", f"it rejects this node: {reason}")
+    return replace(make_peer(number, connected=False, heard_ms=-1), problem=problem)
 
 
 @pytest.mark.parametrize(
@@ -320,7 +322,7 @@ def test_suggested_commands_are_shell_quoted() -> None:
         external_alerts=[Alert(BACKEND_GROWN, HealthLevel.WARN, "a; b", "a; b has 10 times its flows")]
     )
     assert summary.concerns[0].command == "rocinante -c 127.0.0.1:35001 flow list --backend 'a; b'"
-    full = replace(STATUS, alarms=("the disk is nearly full (3 MiB left)",))
+    full = replace(STATUS, alarms=(Alarm.DISK_FULL.describe(" (3 MiB left)"),))
     (alert,) = check_node(full, NO_LOAD, NOW_MS, directory="/var/lib/its data")
     assert alert.command == "df -h '/var/lib/its data'"
 

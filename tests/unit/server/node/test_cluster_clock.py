@@ -95,18 +95,18 @@ def test_new_single_node_cluster_adopts_its_wall_clock() -> None:
         (400, 10_000, 10_400),
         (-400, 1_000, 950),
         (-400, 10_000, 9_600),
-        (10_000, 4_000, 8_000),  # larger offset: double speed if ahead
-        (10_000, 60_000, 70_000),
+        (10_000, 60_000, 63_000),  # a larger offset is slewed too, if the clock is ahead
+        (10_000, 300_000, 310_000),
         (-10_000, 4_000, 2_000),  # half speed if behind
         (-10_000, 60_000, 50_000),
         (288_000, 60_000, 60_000),  # a jump is not followed immediately
         (-288_000, 60_000, 60_000),
         (3 * HOUR_MS, HOLD_MS - 1_000, HOLD_MS - 1_000),
-        (288_000, HOLD_MS + 101_000, HOLD_MS + 201_000),  # followed at double speed once stable
-        (288_000, HOLD_MS + 600_000, HOLD_MS + 888_000),
+        (288_000, HOLD_MS + 101_000, HOLD_MS + 106_000),  # slewed once stable
+        (288_000, HOLD_MS + 6_000_000, HOLD_MS + 6_288_000),
         (-288_000, HOLD_MS + 101_000, HOLD_MS + 50_500),  # a backward jump is followed at half speed
         (-288_000, HOLD_MS + 600_000, HOLD_MS + 312_000),  # until the clocks agree
-        (3 * HOUR_MS, HOLD_MS + HOUR_MS, HOLD_MS + 2 * HOUR_MS),
+        (3 * HOUR_MS, HOLD_MS + HOUR_MS, HOLD_MS + HOUR_MS + 180_000),
         (-3 * HOUR_MS, HOLD_MS + HOUR_MS, HOLD_MS + HOUR_MS // 2),
     ],
 )
@@ -118,14 +118,14 @@ def test_cluster_time_follows_jump_of_only_clock_gradually(jump_ms: int, after_m
     assert abs(now_ms - expected_ms) <= 1_000, now_ms - expected_ms
 
 
-@pytest.mark.parametrize("jump_ms", [288_000, -288_000, 5 * HOUR_MS, -5 * HOUR_MS])
-def test_cluster_time_runs_between_half_and_double_speed(jump_ms: int) -> None:
+@pytest.mark.parametrize("jump_ms", [288_000, -288_000, -5 * HOUR_MS])
+def test_cluster_time_runs_between_half_speed_and_the_slew(jump_ms: int) -> None:
     host = make_leader()
     host.jumped_ms += jump_ms
     before = host.now
     while abs(host.clock.offset_ms) > constants.CLOCK_SLEW_OFFSET_MAX_MS:
         now = host.advance(1_000)
-        assert 500 <= now - before <= 2_000
+        assert 500 <= now - before <= 1_050
         before = now
         assert host.clock.alarm or abs(host.clock.offset_ms) < constants.CLOCK_JUMP_THRESHOLD_MS
     host.advance(2_000)
@@ -200,7 +200,8 @@ def test_recently_started_leader_catches_up_without_alarm() -> None:
     host.observe(12_000)
     host.update()
     assert host.proposed_ms - EPOCH_MS == 12_000
-    assert host.advance(10_000) == 28_200, "7 s behind: 6 s are corrected at double speed, and the last one is slewed"
+    assert host.advance(10_000) == 22_500
+    assert host.advance(190_000) == 219_000, "the 7 s are made up"
     assert not host.clock.alarm
 
 
@@ -302,18 +303,18 @@ def test_older_snapshot_time_is_ignored() -> None:
     assert host.now == 10_000
 
 
-def test_leader_with_stale_time_converges_at_double_speed() -> None:
+def test_leader_with_stale_time_converges_by_slewing() -> None:
     """The node has just caught up. The last CLOCK entry in its log is 9 s old, and no peer has reported a newer time.
     Fault tests reach this state with seed 71 (power-cut and others)."""
     host = SimulatedHost(0, jumped_ms=19_000)
     host.observe(10_000)
     assert host.now == 10_000
     host.update()
-    assert host.advance(5_000) == 20_000, "at most double speed, so no flow expires before half of its timeout"
+    assert host.advance(5_000) == 15_250
     assert not host.clock.alarm
-    assert host.advance(5_000) == 28_100, "the last second is slewed"
+    assert host.advance(195_000) == 219_000
     host.jumped_ms += constants.CLOCK_JUMP_THRESHOLD_MS + 1_000
-    assert host.advance(5_000) == 33_100, "a larger offset counts as a jump"
+    assert host.advance(5_000) == 224_000, "a larger offset counts as a jump"
     assert host.clock.alarm
 
 
@@ -465,7 +466,7 @@ def test_shortened_step_is_made_up_once_majority_agrees() -> None:
     host.update()
     host.peers = [0, 0]
     assert host.advance(HOLD_MS) == HOLD_MS - DOWN_MS
-    assert host.advance(DOWN_MS + 60_000) == HOLD_MS + DOWN_MS + 60_000
+    assert host.advance(20 * DOWN_MS + 60_000) == HOLD_MS + 20 * DOWN_MS + 60_000
 
 
 def test_new_cluster_ignores_clock_that_was_never_set() -> None:

@@ -4,16 +4,14 @@ import errno
 import json
 import logging
 import socket
-import threading
 from dataclasses import replace
 
 import httpx
 import pytest
 
-from rocinante.config import ClusterConfig, NodeConfig, NodeLockError, claim_node
-from rocinante.net.resolver import RESOLVER
+from rocinante.config import ClusterConfig, NodeLockError, claim_node
 from rocinante.server.daemon import discovery, startup_probe
-from rocinante.server.daemon.discovery import RestoreIdResponse, claim_node_with_retry, discover_restore_id
+from rocinante.server.daemon.discovery import claim_node_with_retry
 from rocinante.server.node import constants
 from tests.support import fake_resolver
 from tests.support.fake_resolver import FakeDns
@@ -174,39 +172,3 @@ def test_startup_fails_without_retry_if_node_is_already_running(monkeypatch: pyt
     config = make_config("node1")
     with claim_node_with_retry(config, "node1"), pytest.raises(NodeLockError, match="is claimed by this process"):
         claim_node_with_retry(config, "node1")
-
-
-@pytest.fixture
-def config(monkeypatch: pytest.MonkeyPatch) -> ClusterConfig:
-    """Returns a configuration whose peers all report the lineage of a restored cluster."""
-
-    def fake_query(_config: ClusterConfig, other: NodeConfig, *_args: object) -> RestoreIdResponse:
-        return RestoreIdResponse(other.name, "2026-11-23")
-
-    monkeypatch.setattr(discovery, "_query_lineage", fake_query)
-    config = loopback_config(2)
-    own, other = config.controllers
-    return replace(config, controllers=(own, replace(other, address="other")))
-
-
-def test_restore_id_discovery_skips_nonexistent_hostname(
-    config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    fake_resolver.install_fake_dns(monkeypatch)
-    monkeypatch.setattr(discovery, "sleep", pytest.fail)
-    assert discover_restore_id(config, config.controllers[0], "") == ""
-
-
-def test_restore_id_discovery_retries_temporary_dns_failure(
-    config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    records, ready = fake_resolver.install_fake_dns(monkeypatch, other="192.0.2.1"), threading.Event()
-
-    def flaky_lookup(host: str) -> tuple[str, ...]:
-        if not ready.is_set():
-            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
-        return records(host)
-
-    monkeypatch.setattr(RESOLVER, "_lookup_function", flaky_lookup)
-    monkeypatch.setattr(discovery, "sleep", lambda _seconds: ready.set())
-    assert discover_restore_id(config, config.controllers[0], "") == "2026-11-23"

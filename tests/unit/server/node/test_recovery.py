@@ -9,7 +9,7 @@ import pytest
 from rocinante.pb.v1 import peer_pb2 as pb
 from rocinante.raft.types import NONE, Message, MessageType, RaftRole
 from rocinante.server.node.consensus.history import NO_HISTORY, UNNAMED_HISTORY, HistoryFile, HistoryGuard
-from rocinante.server.node.consensus.recovery import FOUNDING_DELAY_S, CatchUpMarker, DataLossRecovery
+from rocinante.server.node.consensus.recovery import CatchUpMarker, DataLossRecovery
 from tests.unit.raft.harness import FakeDisk, InMemoryCluster, InMemoryNode
 
 
@@ -17,7 +17,7 @@ def make_history(history=NO_HISTORY):
     return HistoryGuard(HistoryFile(None), history)
 
 
-def make_recovery(core, marker, history, base=(1, 1), listened_s=FOUNDING_DELAY_S):
+def make_recovery(core, marker, history, base=(1, 1)):
     recovery = DataLossRecovery(
         core,
         marker,
@@ -28,8 +28,7 @@ def make_recovery(core, marker, history, base=(1, 1), listened_s=FOUNDING_DELAY_
         on_done=lambda: None,
         base=base,
     )
-    for now_s in (0, listened_s):
-        recovery.check_progress(now_s)
+    recovery.check_progress()
     return recovery
 
 
@@ -68,7 +67,7 @@ class WipedNode:
         """Makes the leader detect the data loss and replicate its whole log to the node."""
         self.leader.raft.report_peer_log_loss(3, self.node.raft.log.last_index)
         self.cluster.tick(2)
-        self.recovery.check_progress(0)
+        self.recovery.check_progress()
 
 
 @pytest.fixture
@@ -119,11 +118,11 @@ def test_recovery_waits_for_leader_last_index(wiped: WipedNode) -> None:
     assert wiped.withholds_vote()
     wiped.leader.raft.propose(b"d")
     wiped.cluster.tick()
-    wiped.recovery.check_progress(0)
+    wiped.recovery.check_progress()
     assert wiped.withholds_vote()
     wiped.leader.raft.propose(b"e")
     wiped.cluster.tick()
-    wiped.recovery.check_progress(0)
+    wiped.recovery.check_progress()
     assert not wiped.withholds_vote()
 
 
@@ -150,7 +149,7 @@ def test_recovered_node_durably_votes_for_leader(wiped: WipedNode) -> None:
     assert wiped.node.raft.vote == 1
     assert wiped.marker.exists()
     wiped.cluster.run_until_idle(wiped.node)
-    wiped.recovery.check_progress(0)
+    wiped.recovery.check_progress()
     assert not wiped.marker.exists()
     wiped.cluster.restart(3)
     assert wiped.cluster.nodes[3].raft.vote == 1
@@ -234,24 +233,8 @@ def test_new_majority_waits_until_the_voter_with_data_is_emptied_too():
     assert not recovery.active
 
 
-def start_single_node():
-    return make_recovery(InMemoryCluster([1], index=1).nodes[1].raft, CatchUpMarker(None), make_history(), listened_s=0)
-
-
-def test_new_node_listens_before_it_founds_a_cluster():
-    recovery = start_single_node()
-    recovery.on_node_info(2, report_new())
-    assert recovery.active
-    recovery.check_progress(FOUNDING_DELAY_S)
-    assert not recovery.active
-
-
-def test_new_node_founds_no_cluster_beside_an_unlisted_peer_with_data():
-    recovery = start_single_node()
-    recovery.on_node_info(2, report_new(term=2, last_index=9, history=77))
-    recovery.check_progress(FOUNDING_DELAY_S)
-    assert recovery.active
-    assert "missing from its controllers" in recovery.alarm_message
+def test_single_new_node_founds_a_cluster_at_once():
+    assert not make_recovery(InMemoryCluster([1], index=1).nodes[1].raft, CatchUpMarker(None), make_history()).active
 
 
 BASE = (1_000_000_028, 3)

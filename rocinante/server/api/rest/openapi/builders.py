@@ -6,6 +6,7 @@ from dataclasses import is_dataclass
 from operator import attrgetter
 from typing import Annotated, Any, Final, get_args, get_origin, get_type_hints
 
+from rocinante.coded_text import get_code
 from rocinante.identity import format_endpoint, format_id
 from rocinante.server.interfaces import ClusterMember, NodeStatus, ObservedPeerStatus
 from rocinante.version import PROTOCOL_VERSION, __version__
@@ -181,6 +182,10 @@ STATUS_JSON: Final = JsonSerializer(
         "not_ready_reason": with_description(
             TEXT, "Why the node rejects requests, for people; empty if it accepts them"
         ),
+        "not_ready_code": (
+            with_description(TEXT, "Its code: `starting`, `stopping`, `disabled`, `removed`, or that of an alarm"),
+            lambda status: get_code(status.not_ready_reason),
+        ),
         "grpc_enabled": with_description(BOOLEAN, "False while an operator has disabled the node's gRPC interface"),
         "term": with_description(UINT, "The current Raft term"),
         **LEADER_JSON.fields,
@@ -197,6 +202,16 @@ STATUS_JSON: Final = JsonSerializer(
         "alarms": (
             with_description(list_of(TEXT), "One message for each active alarm of this node"),
             lambda status: list(status.alarms),
+        ),
+        "alarm_codes": (
+            with_description(list_of(TEXT), "The code of each alarm, such as `disk-full`"),
+            lambda status: list(map(get_code, status.alarms)),
+        ),
+        "history": (
+            with_description(
+                ID, "Differs between clusters that were started empty or restored separately; 0 if no data"
+            ),
+            lambda status: format_id(status.history),
         ),
         "cluster": TEXT,
         "datacenter": TEXT,
