@@ -76,12 +76,8 @@
   roles:
     - install
     - role: membership
-  tasks:
-    - name: Wait until the datacenter is healthy with the new node
-      ansible.builtin.import_role:
-        name: gate
-      when: not ansible_check_mode
 
+# A member may vote only once every voter lists it.
 - name: Update the configuration of the other nodes
   hosts: rocinante
   become: true
@@ -91,12 +87,29 @@
     - role: configure
       vars:
         configure_stage: true
+  tasks:
+    - name: Reload the list of nodes
+      ansible.builtin.import_role:
+        name: configure
+        tasks_from: reload
+      when: not ansible_check_mode and rocinante_datacenter == hostvars[membership_host].rocinante_datacenter
 
-- name: Apply the backup schedule
+- name: Promote the node, and apply the backup schedule
   hosts: "{{ membership_host | default('none', true) }}"
   become: true
   gather_facts: false
+  any_errors_fatal: true
   tasks:
+    - name: Promote the node
+      ansible.builtin.import_role:
+        name: membership
+        tasks_from: promote
+
+    - name: Wait until the datacenter is healthy with the new node
+      ansible.builtin.import_role:
+        name: gate
+      when: not ansible_check_mode
+
     - name: Validate the backup schedule settings
       ansible.builtin.import_role:
         name: backup

@@ -27,17 +27,8 @@
 - name: Update the agents while the nodes accept both tokens
   ansible.builtin.import_playbook: update_agents.yml
 
-- name: Give Prometheus its generated token
-  hosts:
-    - >-
-      {{ 'rocinante_prometheus' if 'rocinante_prometheus' in groups and hostvars is defined
-         and hostvars['localhost'].configure_secrets.scrape_token | default('') else '!all' }}
-    - "{{ agent_scope | default('&all') }}"
-  become: true
-  gather_facts: false
-  any_errors_fatal: true
-  roles:
-    - scrape
+- name: Update Prometheus
+  ansible.builtin.import_playbook: update_prometheus.yml
 
 - name: Finish the rotation
   hosts: [rocinante, "{{ agent_scope | default('&all') }}"]

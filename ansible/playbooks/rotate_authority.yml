@@ -44,50 +44,21 @@
   vars:
     agent_scope: "{{ '&all' if configure_clients_know | default(false) | bool else '!all' }}"
 
-- name: Switch to the next CA once all clients trust it
-  hosts: rocinante
-  become: true
-  gather_facts: false
-  any_errors_fatal: true
-  max_fail_percentage: 0
-  tasks:
-    - name: Present certificates from the next CA
-      ansible.builtin.include_role:
-        name: configure
-        tasks_from: rotate
-      vars:
-        configure_step: authority_present
-      when: configure_clients_know | default(false) | bool
-
-    - name: Record whether the node moves between the cluster secret and certificate files
-      ansible.builtin.set_fact:
-        rotate_needs_restart: "{{ hostvars['localhost'].configure_secrets.nodes[inventory_hostname].changes_certificate }}"
-      when: configure_clients_know | default(false) | bool and not ansible_check_mode
-
-- name: Restart the nodes that get their certificates in another way
-  ansible.builtin.import_playbook: site.yml
+- name: Switch to the next CA
+  ansible.builtin.import_playbook: switch_authority.yml
   vars:
-    site_scope: >-
-      {{ '&all' if hostvars is defined and hostvars.values() | map(attribute='rotate_needs_restart', default=false) is any else '!all' }}
+    authority_scope: "{{ '&all' if configure_clients_know | default(false) | bool else '!all' }}"
 
-- name: Finish the rotation
+- name: Report the next step
   hosts: rocinante
-  become: true
   gather_facts: false
-  any_errors_fatal: true
-  max_fail_percentage: 0
   tasks:
-    - name: Remove the old CA
-      ansible.builtin.include_role:
-        name: configure
-        tasks_from: rotate
-      vars:
-        configure_step: authority_revoke
-      when: configure_clients_know | default(false) | bool and not ansible_check_mode
-
     - name: Record the next step
       ansible.builtin.set_fact:
         facts_next_step: "{{ hostvars['localhost'].configure_secrets.next_step }}"
 
 - name: Update the CA file of the agents
   ansible.builtin.import_playbook: update_agents.yml
+
+- name: Update the CA file of Prometheus
+  ansible.builtin.import_playbook: update_prometheus.yml

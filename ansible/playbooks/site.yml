@@ -66,6 +66,12 @@
       ansible.builtin.import_role:
         name: install
 
+    - name: Take the secrets from a backup, if no node has any
+      ansible.builtin.include_role:
+        name: backup
+        tasks_from: secrets
+      when: backup_file | default('', true) | length > 0 and facts_secrets.is_new and not ansible_check_mode
+
     - name: Configure and start the node
       ansible.builtin.import_role:
         name: configure

@@ -105,6 +105,7 @@ OPTIONAL: Final = {
     "molecule-incident": Suite("make molecule SCENARIO=incident", "inventories, revocation or unreachable hosts"),
     "molecule-security": Suite("make molecule SCENARIO=security", "the roles for TLS, tokens or agents"),
     "molecule-recovery": Suite("make molecule SCENARIO=recovery", "the playbooks for backups or membership"),
+    "molecule-rebuild": Suite("make molecule SCENARIO=rebuild", "the secrets in a backup, or their rotation"),
     "failure-test": Suite(
         "make failure-test ARGS='--sample 2 --seed {seed}'", "the order or error handling of Ansible tasks"
     ),

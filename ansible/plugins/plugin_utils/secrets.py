@@ -197,6 +197,9 @@ class SecretsPlan:
                 if name in generated.caller_tokens
             },
             "scrape_token": generated.caller_tokens.get(PROMETHEUS, ""),
+            "is_new": not self._members,
+            "generates_authority": all(node["uses_secret"] for node in nodes.values()),
+            "has_own_callers": any(node.option("access", []) for node in self._nodes),
             "is_generated": not generated.configured,
             "has_surplus": generated.has_surplus,
             "next_step": is_rotating

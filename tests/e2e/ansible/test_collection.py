@@ -185,7 +185,13 @@ def test_site_playbook_verifies_agents_after_the_last_change_of_a_node() -> None
     ]
 
 
-@pytest.mark.parametrize("name", sorted(set(PLAYBOOKS) - {"inventory.yml", "replace_tokens.yml", "update_agents.yml"}))
+@pytest.mark.parametrize(
+    "name",
+    sorted(
+        set(PLAYBOOKS)
+        - {"inventory.yml", "replace_tokens.yml", "switch_authority.yml", "update_agents.yml", "update_prometheus.yml"}
+    ),
+)
 def test_playbook_begins_with_the_inventory_check(name: str) -> None:
     assert load_yaml("playbooks", name)[0]["ansible.builtin.import_playbook"] == "inventory.yml"
 

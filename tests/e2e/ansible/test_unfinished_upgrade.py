@@ -18,7 +18,16 @@ CONFIG: Final = {"etc/rocinante/rocinante.yaml": "# Written by Ansible from the 
 NODE: Final = CONFIG | {f"{UNITS}/rocinante@a.service": ""}
 AGENT: Final = {f"{UNITS}/rocinante-affinity.service": ""}
 REFUSAL: Final = "Finish the upgrade with 0.11 and its collection first."
-UNCHECKED: Final = {"backup", "failover", "uninstall", "inventory", "replace_tokens", "update_agents"}
+UNCHECKED: Final = {
+    "backup",
+    "failover",
+    "uninstall",
+    "inventory",
+    "replace_tokens",
+    "switch_authority",
+    "update_agents",
+    "update_prometheus",
+}
 """The playbooks that work with any release, and the parts of others."""
 AGENT_GROUPS: Final = ("gateways", "directors", "load_balancers", "rate_limits", "sticky_sessions")
 

@@ -4,6 +4,7 @@ backup_scratch: /var/lib/rocinante
 backup_file: ""
 backup_confirm: ""
 backup_from_cluster: ""
+backup_secrets: ""
 backup_data: "/var/lib/rocinante/{{ facts_node.name }}"
 backup_schedule: "{{ rocinante_backup_schedule | default('daily') or '' }}"
 backup_keep: "{{ rocinante_backup_keep | default(7) }}"

@@ -19,7 +19,12 @@ argument_specs:
       backup_file:
         type: str
         default: ""
-        description: For restore, the full path of the backup file on the control machine.
+        description: For restore and secrets, the full path of the backup file on the control machine.
+      backup_secrets:
+        type: str
+        default: ""
+        choices: ["", host]
+        description: For restore, C(host) keeps the nodes' secret although the saved cluster had another one.
       backup_confirm:
         type: str
         default: ""
@@ -52,6 +57,11 @@ argument_specs:
       - Stops all nodes and saves each existing data directory to a file. The most recent one (highest term, then
         highest index) is fetched to the control machine.
       - Sets C(backup_file) to that file, for C(restore).
+    options: *options
+  secrets:
+    short_description: Gives an empty host the secrets of a backup
+    description:
+      - Installs the CA, the node token and the generated callers from the archive beside C(backup_file).
     options: *options
   schedule:
     short_description: Enables scheduled backups on the host, or disables those that this role enabled

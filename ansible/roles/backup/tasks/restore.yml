@@ -12,6 +12,9 @@
     - name: Check the file
       ansible.builtin.import_tasks: check_file.yml
 
+    - name: Verify that the callers keep their access
+      ansible.builtin.import_tasks: check_secrets.yml
+
     - name: Check the free space
       ansible.builtin.import_tasks: check_space.yml
 

@@ -27,6 +27,25 @@
         fail_msg: the snapshot lacks entries that were committed before the backup began
         quiet: true
 
+    # The names are those of `rocinante snapshot backup`. ansible.json has the tokens that the agents use.
+    - name: Archive the configuration and the secrets
+      ansible.builtin.command:
+        argv:
+          - sh
+          - -c
+          - >-
+            umask 077 && cd /etc/rocinante && tar --create --dereference --file="$1" --transform='s/^rocinante.secret$/secret/'
+            $(ls -d rocinante.yaml rocinante.secret secret tokens access.yaml tls/authority.crt ansible.json 2>/dev/null)
+          - archive
+          - "{{ backup_scratch }}/{{ backup_name }}.secrets.tar"
+      changed_when: true
+
+    - name: Fetch the secrets
+      ansible.builtin.include_tasks: fetch.yml
+      vars:
+        backup_source: "{{ backup_scratch }}/{{ backup_name }}.secrets.tar"
+        backup_target: "{{ backup_directory }}/{{ backup_name }}.secrets.tar"
+
     - name: Fetch the backup
       ansible.builtin.include_tasks: fetch.yml
       vars:
@@ -41,7 +60,8 @@
       ansible.builtin.debug:
         msg: >-
           {{ backup_directory }}/{{ backup_name }}: entry {{ backup_metadata.index }}, {{ backup_metadata['keys'] }} keys,
-          {{ backup_metadata.flows }} flows, revision {{ backup_metadata.revision }}
+          {{ backup_metadata.flows }} flows, revision {{ backup_metadata.revision }}.
+          Keep it together with {{ backup_name }}.secrets.tar, which grants full access
       vars:
         backup_metadata: "{{ backup_saved.stdout | from_json }}"
   rescue:
@@ -49,7 +69,8 @@
       ansible.builtin.fail:
         msg: "{{ inventory_hostname }} could not save {{ rocinante_datacenter }}: {{ ansible_failed_result.stderr | default('') or ansible_failed_result.msg }}"
   always:
-    - name: Remove the copy on the host
+    - name: Remove the copies on the host
       ansible.builtin.file:
-        path: "{{ backup_scratch }}/{{ backup_name }}"
+        path: "{{ backup_scratch }}/{{ backup_name }}{{ item }}"
         state: absent
+      loop: ["", .secrets.tar]

@@ -56,5 +56,6 @@ backup_repeat_command: >-
   {{ (role_path | dirname | dirname ~ '/playbooks/' ~ ('lost_majority.yml' if backup_salvaging else 'restore.yml')) | quote }}
   -e backup_confirm={{ rocinante_datacenter | quote }}
   {%- if not backup_salvaging %} -e backup_file={{ backup_file | quote }}{% endif %}
+  {%- if backup_secrets %} -e backup_secrets={{ backup_secrets | quote }}{% endif %}
   {%- if backup_from_cluster %} -e backup_from_cluster={{ backup_from_cluster | quote }}{% endif %}
 backup_report: "{{ lookup('ansible.builtin.template', 'report.j2').split() | join(' ') }}"

@@ -2,12 +2,16 @@
 argument_specs:
   main:
     short_description: Adds this host to the running cluster of its datacenter
-    description: The node joins as a learner, and is promoted to voter once it has caught up.
+    description: The node joins as a learner. Update and reload the other nodes, and then run the entry point promote.
     options: &options
       membership_host:
         type: str
         default: ""
         description: The host that is added or removed.
+  promote:
+    short_description: Promotes this host's learner to a voter once it has caught up
+    description: Run after the entry point main, once every voter has loaded a configuration that lists the node.
+    options: *options
   check:
     short_description: Verifies that the host is a member of its datacenter's cluster, if that is running
     description: Run on all hosts before any change.

@@ -52,23 +52,6 @@
       vars:
         configure_join: "{{ not membership_is_voter }}"
         configure_stage: true
-
-    - name: Promote the node to voter once it has caught up
-      ansible.builtin.command:
-        argv: [rocinante, members, promote, "{{ facts_node.name }}", --cluster, "{{ membership_cluster }}"]
-      environment:
-        ROCINANTE_ERROR_FORMAT: json
-      register: membership_promoted
-      changed_when: true
-      # The response to an earlier attempt may have been lost.
-      failed_when:
-        - membership_promoted.rc != 0
-        - "'ALREADY_VOTER' not in membership_promoted.stderr"
-      until: membership_promoted is skipped or membership_promoted is not failed
-      retries: 60
-      delay: 2
-      delegate_to: "{{ membership_delegate }}"
-      when: not membership_is_voter
   rescue:
     - name: Report the state of the new node
       ansible.builtin.fail:
