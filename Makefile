@@ -155,8 +155,8 @@ simulate: setup-dev ## Run the deterministic simulations (SEEDS=500)
 	nice $(PY) -m tests.sim.affinity.balancers --seeds $(SEEDS)
 	nice $(PY) -m tests.sim.cluster --seeds $(SEEDS) $(ARGS)
 
-regression-seeds: setup-dev ## Run the simulators with the seeds that once failed, and their longer tables
-	nice $(PY) -m pytest -p no:cacheprovider -n 2 -m extended tests/sim $(ARGS)
+regression-seeds: setup-dev ## Run the seeds and situations of the simulators and unit tests that CI leaves out
+	nice $(PY) -m pytest -p no:cacheprovider -n 2 -m extended tests/sim tests/unit $(ARGS)
 
 simulate-coverage: setup-dev ## Report the coverage of the Raft core in the simulation (SEEDS=500)
 	COVERAGE_FILE=.coverage.simulate nice $(PY) -m coverage run --branch --source=rocinante/raft -m tests.sim.cluster --processes 1 --seeds $(SEEDS) $(ARGS)

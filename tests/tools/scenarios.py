@@ -17,13 +17,11 @@ SCENARIOS: Final = {
     "TLS and tokens": (
         "integration/tls/test_secret.py::test_open_cluster_is_secured_and_its_secret_replaced_under_writes"
     ),
-    "grpcio": "integration/tls/test_grpcio.py",
-    "links": "integration/links/test_e2e_load.py",
+    "a revoked token": "integration/tls/test_revocation.py",
     "an upgrade and a rollback": "compatibility/test_rolling_upgrade.py",
-    "links to the previous release": (
+    "links": (
         "compatibility/test_links_across_versions.py::test_cross_version_link_replicates_flows_keys_and_stick_tables"
     ),
-    "clients of the previous release": "compatibility/test_clients_across_versions.py",
     "the logs of every data format": "compatibility/test_replay.py::test_log_replays_to_recorded_state",
     "the released API and data": "compatibility/test_released.py",
     "sticky sessions": (

@@ -39,6 +39,13 @@ EVENTS = (
 )
 
 
+@pytest.mark.parametrize(("scenario", "seeds"), [("mixed", SEEDS[:4]), ("outage", OUTAGE_SEEDS[:2])])
+def test_first_seeds_pass(scenario: str, seeds: tuple[int, ...]) -> None:
+    total = run_seeds(partial(run, scenario=scenario), seeds)
+    assert not total.failures, "\n\n".join(total.failures.values())
+
+
+@pytest.mark.extended
 def test_clients_keep_their_backends() -> None:
     total = RunResult()
     for scenario, seeds in (("mixed", SEEDS), ("outage", OUTAGE_SEEDS)):

@@ -12,7 +12,7 @@ from tests.sim.affinity.backends import scenario
 from tests.sim.affinity.fleet import SimConnection
 from tests.sim.runner import run_seeds
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 
 @pytest.mark.parametrize(

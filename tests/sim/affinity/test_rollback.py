@@ -16,7 +16,7 @@ from tests.sim.affinity.fleet import Balancer, Fleet, client_flow
 from tests.sim.affinity.situations import known, running_fleet, start, stored
 from tests.sim.failover.plan import Disk
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 _KINDS = {"mirror": {"mirror": True}, "no mirror": {"mirror": False}, "agent": {"is_agent": True}}
 
 

@@ -58,8 +58,9 @@ def test_single_cluster_survives_every_fault_kind() -> None:
     assert [event for event, count in total.counts.items() if event.startswith("fault: ") and not count] == []
 
 
-def test_linked_datacenters_keep_invariants() -> None:
-    assert_seeds_pass(LINKED_SEEDS, "flow records replicated", "key changes replicated")
+@pytest.mark.parametrize("seed", [LINKED_SEEDS[0], pytest.param(LINKED_SEEDS[1], marks=pytest.mark.extended)])
+def test_linked_datacenters_keep_invariants(seed: int) -> None:
+    assert_seeds_pass([seed], "flow records replicated", "key changes replicated")
 
 
 def test_stick_tables_match_reference_model() -> None:
@@ -105,6 +106,7 @@ def test_regression_seed_passes(seed: int) -> None:
     run(seed)
 
 
+@pytest.mark.extended
 def test_simulation_is_deterministic_across_processes() -> None:
     """A run must not depend on Python's randomized string hashes."""
     program = "from tests.sim.cluster.simulation import run; print([run(seed).hash for seed in (5, 40)])"

@@ -55,6 +55,12 @@ SEEDS = (
 REPEATED_SEEDS = (3, 40)
 
 
+def test_first_seeds_pass() -> None:
+    total = run_seeds(run, SEEDS[:15])
+    assert not total.failures, "\n\n".join(total.failures.values())
+
+
+@pytest.mark.extended
 def test_gateway_simulation_keeps_invariants_for_fixed_seeds() -> None:
     total = run_seeds(run, SEEDS, repeat_seeds=REPEATED_SEEDS)
     assert not total.failures, "\n\n".join(total.failures.values())

@@ -29,15 +29,21 @@ REGRESSION_SEEDS = (
     3495,  # a skipped record revived a closed flow: E3
     4633,  # a write lost to a recovered record: F2
     4777,  # a flow that ended during a fetch left no tombstone: R6
-    *(41481, 41845),  # a reissued stick entry replaced a third datacenter's later put: an accepted loss
-    41778,  # a wiped datacenter's move ended a record before its successor had arrived everywhere: an accepted loss
-    578344256,  # a wiped datacenter cleared a stick entry before it knew the fastest clock: an accepted loss
+    *(41481, 41845),  # a reissued stick entry replaced a third datacenter's later put: T3
+    *(41778, 700154, 700192),  # a recovery ended a record before its successor had arrived everywhere: R6
+    578344256,  # a wiped datacenter cleared a stick entry before it knew the fastest clock: F2
     1202163521,  # the changes of an unfinished sync were not recovered: R8
 )
 """Seeds that once failed. Their timing drifts, so the direct tests of the named rules (docs/internals/links.md) guard
 the fixes."""
 
 
+def test_first_seeds_pass() -> None:
+    total = run_seeds(run, SEEDS[:5])
+    assert not total.failures, "\n\n".join(total.failures.values())
+
+
+@pytest.mark.extended
 def test_failover_scenarios_keep_invariants() -> None:
     total = run_seeds(run, SEEDS, repeat_seeds=SEEDS[:1])
     assert not total.failures, "\n\n".join(total.failures.values())

@@ -38,7 +38,7 @@ def test_regression_seed_passes(seed: int) -> None:
     assert not total.failures, total.failures[seed]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_same_seed_gives_same_trace_hash() -> None:
     assert run(3).hash == run(3).hash != run(4).hash
 

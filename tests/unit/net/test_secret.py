@@ -23,7 +23,7 @@ from rocinante.net.tokens import (
     split_token,
 )
 from rocinante.server.auth.policy_store import PolicyStore
-from rocinante.server.daemon.credentials import configure_plaintext
+from rocinante.server.daemon.credentials import configure_tls
 
 SECRET, OTHER = create_secret(), create_secret()
 
@@ -140,5 +140,5 @@ def test_token_reaches_a_node_without_tls_only_if_configured(withholds, file):
 
     tls = load(file)
     config = ClusterConfig("shop", (), auth=AuthOptions(secret_file=file), tls=TlsOptions(plain=not withholds))
-    configure_plaintext(tls, config, PolicyStore(TokenSet(anonymous=True)))
+    configure_tls(tls, config, PolicyStore(TokenSet(anonymous=True)))
     assert ("authorization" in asyncio.run(call_plaintext_node())) != withholds

@@ -13,6 +13,7 @@ from rocinante.state.command import encode_outcome
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import FrozenState
 from tests.support.limits import find_limit_module
+from tests.support.seeds import list_seeds
 from tests.unit.state.harness import copy_machine, state_digest
 from tests.unit.state.scenario import EntryGenerator
 
@@ -91,7 +92,7 @@ def test_replicas_stay_identical_across_snapshots_and_restores(seed: int, cluste
         frozen.close()
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", list_seeds(3, in_ci=1))
 def test_rejected_command_leaves_state_unchanged(seed: int) -> None:
     """After an entry whose sessionless commands all fail, the state is unchanged except for the log position."""
     generator = EntryGenerator(seed + 100)

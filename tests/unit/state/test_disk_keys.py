@@ -29,6 +29,7 @@ from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import inline_key_versions
 from rocinante.storage.leveldb import KeyStoreManager
 from tests.support.memory_store import MemoryKeyStoreManager
+from tests.support.seeds import list_seeds
 from tests.unit.state.harness import Driver, InterleavingLock, state_digest
 from tests.unit.state.two_stores import MachinePair, new_disk_machine
 
@@ -43,7 +44,7 @@ def stores(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cache_bytes", [0, 4000, 1 << 20])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", list_seeds(3, in_ci=1))
 def test_disk_store_matches_memory_store(stores: Any, cache_bytes: int, seed: int) -> None:
     pair = MachinePair(stores, cache_bytes, Random(seed))
     for number in range(400):
@@ -67,14 +68,14 @@ def run_deferred_deletions(pair: MachinePair) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", list_seeds(6, in_ci=2))
 def test_deferred_deletion_matches_immediate_deletion_in_memory(seed: int) -> None:
     run_deferred_deletions(MachinePair(None, 0, Random(seed)))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bulk_keys", [1, 4096])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", list_seeds(4, in_ci=1))
 def test_deferred_deletion_replicates_like_immediate_deletion(
     seed: int, bulk_keys: int, stores: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -97,7 +98,7 @@ def take_local_snapshot(machine: StateMachine) -> Iterator[bytes]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cache_bytes", [0, 4000, 1 << 20])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", list_seeds(3, in_ci=1))
 def test_log_replay_restores_state_after_power_loss(
     seed: int, cache_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

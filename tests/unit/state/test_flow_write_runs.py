@@ -18,6 +18,7 @@ from rocinante.state.flow_lifetimes import UpdateLifetimes
 from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_flow_update
 from rocinante.tables import constants as table_constants
 from rocinante.tables.flow_commands import encode_delete, encode_flow_end, encode_put
+from tests.support.seeds import list_seeds
 from tests.unit.state.flow_workload import (
     SESSIONS,
     TIMEOUTS,
@@ -75,7 +76,7 @@ def test_outcomes_events_and_digests_are_those_of_the_release(seed):
         (LATEST_CLUSTER_VERSION.number, Workload.uniform_entry),
     ],
 )
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", list_seeds(6, in_ci=2))
 def test_runs_match_sequential_application(seed, version, build_entry, monkeypatch):
     if seed % 3 == 2:
         monkeypatch.setattr(constants, "SESSION_RESULT_BYTES_MAX", 3000)
@@ -229,7 +230,7 @@ def run_deletions(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", list_seeds(6, in_ci=2))
 def test_deletion_runs_match_sequential_application(seed, monkeypatch):
     observed, event_count = run_deletions(seed)
     monkeypatch.setattr(applier, "DELETION_KINDS", frozenset())

@@ -127,6 +127,7 @@ def test_session_idle_timeout_uses_uptime() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_mass_expiry_runs_in_batches_without_rescans(monkeypatch: pytest.MonkeyPatch) -> None:
     """Finding the expired leases must not scan all other leases each time."""
     driver = LeaseDriver()

@@ -15,6 +15,7 @@ from rocinante.state.kv import mvcc
 from rocinante.state.leases import encode_lease_grant
 from rocinante.state.machine import StateMachine
 from rocinante.state.replicated_keys.keys import DELETED_SIZE
+from tests.support.seeds import list_seeds
 from tests.unit.state.harness import Driver, copy_machine, snapshot_chunks, state_digest
 from tests.unit.state.replicated_keys import (
     PREFIX,
@@ -78,7 +79,7 @@ class TwoNodeDatacenter(Datacenter):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", list_seeds(40, in_ci=10))
 def test_replicas_converge_regardless_of_step_timing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(constants, "LINK_TOMBSTONES_MAX", Random(seed).choice([1, 5, 1000]))
     monkeypatch.setattr(constants, "KV_CHUNK_KEYS", 2)

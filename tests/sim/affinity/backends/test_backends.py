@@ -85,6 +85,12 @@ LABELS = (
 )
 
 
+def test_first_seeds_pass() -> None:
+    total = run_seeds(run, SEEDS[:2])
+    assert not total.failures, "\n\n".join(total.failures.values())
+
+
+@pytest.mark.extended
 def test_sessions_move_only_on_evidence_and_drains_are_safe() -> None:
     total = run_seeds(run, SEEDS, repeat_seeds=SEEDS[:1], failures_max=1)
     assert not total.failures, "\n".join(total.failures.values())

@@ -16,6 +16,7 @@ from tests.sim.affinity.backends.servers import Condition
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_mirror", [True, False])
 def test_sessions_stay_on_backends_of_datacenter_whose_cluster_is_down(has_mirror: bool) -> None:
     async def script(run: Script) -> None:
@@ -33,6 +34,7 @@ def test_sessions_stay_on_backends_of_datacenter_whose_cluster_is_down(has_mirro
     Script(Plan(agents=(1, 1), has_separate_lists=True, has_mirror=has_mirror), script).run()
 
 
+@pytest.mark.extended
 def test_sessions_stay_during_partial_dns_responses_and_move_a_minute_after_a_removal() -> None:
     async def script(run: Script) -> None:
         dns = run.world.dns
@@ -93,6 +95,7 @@ def test_sessions_stay_on_a_busy_backend_for_a_minute() -> None:
     Script(Plan(uses_http_check=True), script).run()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("kind", "wait_ttls"), [*((kind, 0) for kind in SessionKind), (SessionKind.ISSUED, 4)])
 def test_stray_request_in_a_partition_replaces_no_cookie_and_moves_no_session(kind, wait_ttls) -> None:
     async def script(run: Script) -> None:
@@ -134,6 +137,7 @@ def test_drain_waits_for_an_agent_that_is_cut_off() -> None:
     Script(Plan(kind=SessionKind.KNOWN), script).run()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_mirror", [True, False])
 @pytest.mark.parametrize("has_own_port", [True, False])
 def test_connection_to_guest_keeps_its_session_after_restart_without_saved_state(has_mirror, has_own_port) -> None:

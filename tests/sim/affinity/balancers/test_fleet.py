@@ -8,7 +8,7 @@ from tests.sim.affinity.balancers.hosts import SERVICES
 from tests.sim.affinity.balancers.lab import Lab
 from tests.sim.affinity.balancers.scenario import run
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 
 @pytest.mark.parametrize(("change", "kind"), pair_with_kinds(CHANGES))

@@ -9,7 +9,7 @@ from tests.sim.affinity.backends.servers import Condition
 from tests.sim.affinity.balancers.cases import pair_with_kinds
 from tests.sim.affinity.balancers.lab import Lab
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 NAMES = "ABC"
 

@@ -31,6 +31,12 @@ def test_routed_simulation_keeps_invariants_for_fixed_seeds() -> None:
     assert total.seeds == len(SEEDS)
 
 
+def test_first_evacuation_seeds_pass() -> None:
+    total = run_seeds(evacuation.run, EVACUATION_SEEDS[:2])
+    assert not total.failures, "\n\n".join(total.failures.values())
+
+
+@pytest.mark.extended
 def test_evacuations_keep_invariants_and_have_every_outcome() -> None:
     total = run_seeds(evacuation.run, EVACUATION_SEEDS, repeat_seeds=EVACUATION_SEEDS[:1])
     assert not total.failures, "\n\n".join(total.failures.values())
