@@ -50,6 +50,12 @@ class PolicyStore(TokenStore):
         return any(caller.certificates for caller in self._callers)
 
     @property
+    def summary(self) -> str:
+        """Describes this node's files for a log. It never includes a token."""
+        outvoted = f"; {len(self._outvoted)} not valid until a majority of the voters lists them" * bool(self._outvoted)
+        return AccessPolicy(self._tokens, self._callers).summary + outvoted
+
+    @property
     def tokens(self) -> TokenSet:
         return self._tokens
 

@@ -158,9 +158,10 @@ class ConfigReloader:
     def _reload_access_files(self) -> list[str]:
         """Applies the new access files, and returns a description of the change."""
         policy_store = self._node.policy_store
-        previous_policy = policy_store.policy
+        previous = policy_store.tokens, policy_store.grants
         load_credentials(self._path, self._config, policy_store)
-        return [f"the access tokens ({policy_store.policy.summary})"] if policy_store.policy != previous_policy else []
+        has_changed = (policy_store.tokens, policy_store.grants) != previous
+        return [f"the access tokens ({policy_store.summary})"] if has_changed else []
 
     def reload_certificates(self) -> bool:
         """Loads replaced certificates for new connections if they are valid. Returns whether new certificates were

@@ -12,7 +12,7 @@ import pytest
 
 from rocinante.client import Client
 from rocinante.client.rest import RestClient
-from rocinante.errors import EXIT_TEMPORARY, ConfigError, RocinanteError, Unauthenticated
+from rocinante.errors import ConfigError, RocinanteError, Unauthenticated
 from rocinante.flows import FlowRecord, FlowTuple
 from rocinante.net.tokens import TOKEN_ENV_VAR, bearer_header, read_tokens
 from tests.integration.node.helpers import FAST_TIMERS, are_connected, reload_config, run_cli
@@ -210,8 +210,7 @@ def test_peer_with_wrong_token_is_rejected(secured_cluster: tuple[Cluster, Path]
     cluster.wait_until(lambda: are_connected(cluster), "the node reconnects to its peers")
 
 
-def test_empty_node_with_wrong_token_exits(secured_cluster: tuple[Cluster, Path], tmp_path: Path) -> None:
-    """The node cannot query its peers for the cluster identity."""
+def test_empty_node_with_wrong_token_waits(secured_cluster: tuple[Cluster, Path], tmp_path: Path) -> None:
     cluster, _ = secured_cluster
     node = cluster.nodes[2]
     cluster.stop(2)
@@ -220,8 +219,9 @@ def test_empty_node_with_wrong_token_exits(secured_cluster: tuple[Cluster, Path]
     node.config = tmp_path / "other.yaml"
     node.config.write_text(cluster.config.read_text().replace(str(tmp_path / "tokens"), str(tmp_path / "others")))
     cluster.start(2, wait=False)
-    assert cluster.wait_exit(2) == EXIT_TEMPORARY
-    assert "rejected its access token" in node.log.read_text()
+    cluster.wait_until(lambda: "UNAUTHENTICATED" in node.log.read_text(), "the node's token is rejected")
+    assert httpx.get(f"{node.url}/readyz").status_code == 503
+    cluster.stop(2)
     node.config = None
     cluster.start(2)
     cluster.wait_until(lambda: are_connected(cluster), "the node connects to its peers")
