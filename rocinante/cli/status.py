@@ -80,8 +80,8 @@ def show_status(
     """Show problems with nodes, links and agents, each with a suggested fix, followed by the status of each node.
 
     The exit status is 3 if no leader is known or no node responds, and 1 if the addresses lead to separate clusters.
-    Backends that are down, a failover that is at risk and nodes that need no token are named too, but affect neither
-    the cluster's health nor the exit status.
+    Backends that are down, a failover that is at risk and nodes that need no token are named too, but do not affect
+    the exit status. For scripts, `failover status` has an exit status of its own.
 
     JSON output: `{cluster, datacenter, leader, leader_endpoint, term, asked, nodes, backends_down, failover}`. A node
     that responded has `answered: true` and the fields of `GET /v1/status`; any other has `answered: false` and its
@@ -103,9 +103,9 @@ def show_status(
         first_status, nodes, services, failover = _fetch_overview(client, cli_settings)
         others = _query_nodes(client, [endpoint for endpoint in cli_settings.endpoints if endpoint not in nodes])
     health_source = _select_best_health_status(first_status, nodes)
-    is_healthy = health_source.health_summary is not None and health_source.health_summary.level is HealthLevel.GOOD
+    summary = health_source.health_summary
     if check and not cli_settings.is_json_or_yaml:
-        if not is_healthy:
+        if summary is None or summary.level is not HealthLevel.GOOD:
             print_health_summary(health_source)
         _print_open_access(nodes)
         print_notable_backends(services, only_dead=True)
@@ -118,7 +118,7 @@ def show_status(
     if not (first_status.leader or any(node is not None and node.leader for node in nodes.values())):
         print_error(_describe_missing_leader(first_status, nodes))
         raise typer.Exit(EXIT_UNAVAILABLE)
-    if check and not is_healthy:
+    if check and (summary is None or summary.concerns):
         raise typer.Exit(EXIT_FAILED)
 
 

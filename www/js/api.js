@@ -37,7 +37,11 @@ async function send(method, path, { body, headers = {}, timeoutMs = TIMEOUT_MS }
 /** Sends a request and returns the JSON body of the response. Throws ApiError. */
 export async function requestJson(method, path, options) {
   const response = await send(method, path, options);
-  return response.json().catch(() => ({}));
+  try {
+    return await response.json();
+  } catch {
+    throw new ApiError(0, "UNREACHABLE", "This node's response is incomplete");
+  }
 }
 
 export const get = (path) => requestJson("GET", path);

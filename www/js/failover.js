@@ -85,11 +85,8 @@ export class FailoverPanel extends PollingView {
     return performance.now() - this.data.at > AGE_MAX_MS ? "Waiting for this node's response" : "";
   }
 
-  /** The outcome for the health summary: that of all services, "loading", or "" if the panel is hidden. */
-  get outcome() {
-    if (!this.data && !this.error) return "loading";
-    if (!this.isShown) return "";
-    return this.outdatedReason ? "unknown" : this.data.failover.outcome;
+  get isLoading() {
+    return !this.data && !this.error;
   }
 
   /** Returns the evacuated hosts of a datacenter. */

@@ -1,20 +1,14 @@
 // Health summary at the top of every view. It comes from the node, except when the node is unreachable, which only the
-// browser can detect. The overview also includes the outcome of a failover.
+// browser can detect.
 import { formatDuration } from "./format.js";
 
 export const LEVEL_LABELS = { bad: "Critical", warn: "Warning", unknown: "Health unknown" };
-/** What replaces "Healthy" for an outcome of the failover status. Until that has loaded, the summary is not green. */
-const FAILOVER_HEADLINES = {
-  loading: () => ({ level: "idle" }),
-  unknown: ({ state }) => ({ level: "unknown", text: `It is unknown whether a failover would succeed. ${state}` }),
-  unsafe: ({ state }) => ({ level: "warn", text: `Warning: a failover is at risk. ${state}` }),
-};
 
 /**
  * Returns {level: good|unknown|warn|bad|idle, text, alerts, suggestPeers}. `suggestPeers` is set if the web UI of
  * another node would be more useful.
  */
-export function healthSummary(store, failoverOutcome) {
+export function healthSummary(store) {
   const { status, connection } = store;
   if (connection === "unauthorized") return { level: "bad", text: "Unauthorized: your session has expired, or the access tokens have changed.", alerts: [] };
   if (!status) {
@@ -28,7 +22,7 @@ export function healthSummary(store, failoverOutcome) {
   }
   const suggestPeers = !status.ready || !status.leader;
   const { concerns: alerts, ...headline } = status.headline;
-  return { ...headline, ...(alerts.length ? {} : FAILOVER_HEADLINES[failoverOutcome]?.(headline)), alerts, suggestPeers };
+  return { ...headline, alerts, suggestPeers };
 }
 
 /** Returns the title of the browser tab. The most severe alert comes first, because a tab shows only a few words. */

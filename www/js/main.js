@@ -84,7 +84,7 @@ function createLink() {
 
 function update() {
   const isOverview = current === "overview"; // other views show only the most severe alert and its remedy
-  const health = healthSummary(store, isOverview ? views.overview.failover.outcome : "");
+  const health = healthSummary(store);
   const { level, text, suggestPeers } = health;
   const { status } = store;
   alertList.show(isOverview ? health.alerts : [], clusterNow(), store);

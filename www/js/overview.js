@@ -95,7 +95,7 @@ export class Overview {
     byId("no-incidents").hidden = incidents.length > 0 || !store.incidents.length;
     this.gettingStarted.update(store);
     this.anomalies.update(store);
-    if (this.requestedSection && this.failover.outcome !== "loading" && !byId(this.requestedSection).hidden) {
+    if (this.requestedSection && !this.failover.isLoading && !byId(this.requestedSection).hidden) {
       byId(this.requestedSection).scrollIntoView({ block: "center" });
       this.requestedSection = "";
     }

@@ -1,14 +1,18 @@
 // Login and logout button. It offers logout to users with a session, and login to anonymous users.
 import { requestJson } from "./api.js";
-import { byId, setText } from "./dom.js";
+import { byId, setText, toast } from "./dom.js";
 import { loadPermissions } from "./permissions.js";
 
 /** Returns the URL of the login page, which redirects back to the current view. */
 export const loginUrl = () => `/login${location.hash}`;
 
 async function logOut() {
-  await requestJson("DELETE", "/v1/login").catch(() => null);
-  location.reload();
+  try {
+    await requestJson("DELETE", "/v1/login");
+    location.reload();
+  } catch (error) {
+    toast(`You are still logged in. ${error.message}`, "bad");
+  }
 }
 
 export async function showSession() {

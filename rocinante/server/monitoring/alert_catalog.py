@@ -15,6 +15,7 @@ from rocinante.formats.health import (
     BACKEND_DOWN,
     BACKEND_GROWN,
     DRAINS_BLOCKED,
+    FAILOVER_UNSAFE,
     LAST_BACKEND_DEADLINE,
     SERVICE_SILENT,
     Alert,
@@ -115,6 +116,10 @@ ALERT_DEFINITIONS: Final = {
         "rocinantedrainsblocked",
         "No backend of {subject} becomes safe to stop.", "{cluster} backend list",
         resolved_text="drains of {subject} no longer wait for an absent balancer"),
+    FAILOVER_UNSAFE: AlertDefinition(
+        WARN, "repair the balancer or path that the failover status names", "rocinantefailoveratrisk",
+        "Connections of {subject} would break if a host or datacenter failed.", "{cluster} failover status",
+        resolved_text="a failover of {subject} is no longer unsafe"),
     SERVICE_SILENT: AlertDefinition(
         WARN, "start its balancers; if the service is retired, run `rocinante backend forget HOST` for each host",
         "a-service-without-balancers",

@@ -25,8 +25,8 @@ from rocinante.flows.value import times_ms
 from rocinante.formats.agents import AgentView
 from rocinante.formats.backends import BackendHealth, BackendState, BackendStatus, ServiceStatus, describe_failures
 from rocinante.formats.datacenter_links import LinkState
-from rocinante.formats.failover import BalancerState, FailoverStatus
-from rocinante.formats.health import BACKEND_DOWN, DRAINS_BLOCKED, LAST_BACKEND_DEADLINE, Alert
+from rocinante.formats.failover import BalancerState, FailoverOutcome, FailoverStatus
+from rocinante.formats.health import BACKEND_DOWN, DRAINS_BLOCKED, FAILOVER_UNSAFE, LAST_BACKEND_DEADLINE, Alert
 from rocinante.server.interfaces import NodeInterface
 from rocinante.server.monitoring import constants
 from rocinante.server.monitoring.alert_catalog import create_alert
@@ -84,6 +84,8 @@ class BackendDirectory:
         self._recent_failover = FailoverCache(lambda: self.check_failover(None), monotonic)
         self.state_changes = StateChangeTracker()
         self.latest: Sequence[ServiceStatus] = ()
+        self.failover_outcome = FailoverOutcome.SAFE
+        """The worst outcome of all services, as of the last periodic check."""
         self.failovers_at_risk: Mapping[str, bool] = {}
         self.gateways_near_limit: Mapping[str, int] = {}
         self.evacuated_hosts: Collection[tuple[str, str]] = ()
@@ -155,8 +157,13 @@ class BackendDirectory:
             replace(service, backends=tuple(self._with_last_count(service.name, item) for item in service.backends))
             for service in services
         ]
-        self.alerts = [alert for service in services for alert in _list_alerts(service)]
         failover = self.get_recent_failover(None)
+        self.failover_outcome = failover.outcome
+        self.alerts = [alert for service in services for alert in _list_alerts(service)] + [
+            create_alert(FAILOVER_UNSAFE, service.name, f"a failover of {service.name} is unsafe")
+            for service in failover.services
+            if service.outcome is FailoverOutcome.UNSAFE
+        ]
         self.failovers_at_risk = {service.name: service.outcome.is_at_risk for service in failover.services}
         self.gateways_near_limit = {
             service.name: sum(item.state.is_ready and bool(item.reason) for item in service.balancers)

@@ -19,6 +19,7 @@ from rocinante.error_fragments import NODE_DISABLED, NODE_STARTING
 from rocinante.formats.agents import AgentState, AgentView
 from rocinante.formats.balancers import describe_balancer, select_balancers
 from rocinante.formats.datacenter_links import LinkState, LinkView
+from rocinante.formats.failover import FailoverOutcome
 from rocinante.formats.health import (
     BACKEND_DOWN,
     BACKEND_GROWN,
@@ -48,6 +49,10 @@ from rocinante.server.monitoring.incidents import alert_key
 
 DISK_FAILED: Final = "disk-failed"
 """The kind of event that is recorded when a node exits because its disk has failed."""
+_FAILOVER_VERDICTS: Final = {
+    FailoverOutcome.UNKNOWN: (HealthLevel.UNKNOWN, "It is unknown whether a failover would succeed."),
+    FailoverOutcome.UNSAFE: (HealthLevel.WARN, "Warning: a failover is at risk."),
+}
 _LEVEL_LABELS: Final = {HealthLevel.BAD: "Critical", HealthLevel.WARN: "Warning", HealthLevel.UNKNOWN: "Health unknown"}
 _REJECTION_REMEDIES: Final = {
     PeerRejection.DATA_DIFFERS: {
@@ -506,13 +511,17 @@ def mark_report_stale(name: str, report: HealthReport) -> HealthReport:
     return replace(report, alerts=(stale_alert, *report.alerts), metrics=())
 
 
-def build_health_summary(status: NodeStatus, alerts: tuple[Alert, ...]) -> HealthSummary:
-    """Builds the one-line health summary, including the impact on users. `alerts` must be sorted most severe first."""
+def build_health_summary(
+    status: NodeStatus, alerts: tuple[Alert, ...], failover: FailoverOutcome = FailoverOutcome.SAFE
+) -> HealthSummary:
+    """Builds the one-line health summary, including the impact on users. `alerts` must be sorted most severe first. A
+    cluster without any is healthy only if no failover is at risk."""
     connected = f"{1 + sum(peer.connected for peer in status.peers)} of {1 + len(status.peers)} nodes connected"
     leader = status.leader_member()
     state = f"{leader.name} is the leader in term {status.term}, {connected}." if leader else f"{connected}."
     if not alerts:
-        return HealthSummary(HealthLevel.GOOD, f"Healthy: {state}", (), state)
+        level, verdict = _FAILOVER_VERDICTS.get(failover, (HealthLevel.GOOD, "Healthy:"))
+        return HealthSummary(level, f"{verdict} {state}", (), state)
     worst, *others = alerts = annotate_alerts(alerts, status)
     suffix = f" (and {len(others)} more)" if others else ""
     text = f"{_LEVEL_LABELS[worst.level]}: {worst.text}{suffix}. {worst.effect} {state}"

@@ -540,7 +540,8 @@ class ClusterMonitor:
         external_alerts += [alert for alert in cleared_alerts if alert.kind not in SERVICE_ALERT_KINDS]
         unheard = self._pauses.list_unheard_peers(status, self._env.monotonic())
         all_alerts = merge_alerts(status, own_alerts, external_alerts, self._get_peer_reports(status), now_ms, unheard)
-        return build_health_summary(status, tuple(alert for alert in all_alerts if alert.kind not in hidden_kinds))
+        visible_alerts = tuple(alert for alert in all_alerts if alert.kind not in hidden_kinds)
+        return build_health_summary(status, visible_alerts, self.backends.failover_outcome)
 
     def max_backend_growth(self) -> float:
         return max((surge.growth_factor for surge in self._get_backend_surges(self._node.status())), default=0.0)

@@ -36,7 +36,8 @@ def test_event_source_resumes_before_first_key_event(page: DemoPage) -> None:
     put_key("before")
     page.run_script(OPEN_EVENT_SOURCE)
     wait_for_events("role")
-    page.server.close_streams()
+    for stream in list(page.server._server_state.event_streams):
+        stream._is_connected = lambda: False
     page.wait_until(lambda: "cut" in page.run_script("return seen"), "the end of the stream")
     put_key("watched/meanwhile")  # the browser reconnects after two seconds
     wait_for_events("role", "cut", "role", "watched/meanwhile")

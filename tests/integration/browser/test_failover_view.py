@@ -10,8 +10,9 @@ import pytest
 from selenium import webdriver
 from selenium.webdriver.support.select import Select
 
-from rocinante.backends.readiness import describe_proxy
-from rocinante.client import Client
+from rocinante.backends.readiness import Readiness, describe_proxy
+from rocinante.backends.records import CONNTRACK_AGENT
+from rocinante.client import BalancerState, Client
 from rocinante.errors import RocinanteError
 from rocinante.server.interfaces import LinkState
 from tests.integration.browser.accessibility import FIND_LOW_CONTRAST_TEXT, FIND_SMALL_TEXT, FIND_UNLABELED_CONTROLS
@@ -75,8 +76,7 @@ def test_healthy_deployment_shows_traffic_until_a_request_fails(page: DemoPage) 
         reload_status(page, make_error(500, "Internal error"))
         page.wait_text("failover-summary", "Internal error. The picture shows the state at")
         wait_texts(page, "#failover-outcome", "outdated")
-        page.wait_text("health-text", "It is unknown whether a failover would succeed")
-        assert page.run_script(COUNT_GREEN, "#failover *, #health *") == 0
+        assert page.run_script(COUNT_GREEN, "#failover *") == 0
 
         reload_status(page, HEALTHY)
         page.find("#view-overview:not([hidden]) #failover-outcome.good")
@@ -94,8 +94,6 @@ def test_degraded_deployment_leads_with_its_risks(page: DemoPage) -> None:
     )
     with supply_status(page, status):
         page.open()
-        page.wait_text("health-text", "Warning: a failover is at risk. node1 is the leader")
-        page.find("#health.warn")
         wait_texts(page, "#failover-outcome", "unsafe")
         hosts = ".site:not(.local) .hosts li"
         wait_texts(page, hosts, f"gateway3 gateway failed 9 connections dns, mqtt: forwarding is disabled {CONTROLS}")
@@ -106,7 +104,25 @@ def test_degraded_deployment_leads_with_its_risks(page: DemoPage) -> None:
         wait_texts(page, hosts, f"gateway3 gateway active 9 connections if it fails: unprotected {CONTROLS}")
         wait_texts(page, "#failover-risk-rows tr", unprotected)
         wait_texts(page, "#failover-outcome, #failover-summary", "unprotected", "summary of web")
+
+
+def test_every_view_shows_that_a_failover_is_at_risk(page: DemoPage) -> None:
+    ready = Readiness(BalancerState.ACTIVE, is_replicated=True, has_passed_forward_probe=True)
+    failed = ready._replace(state=BalancerState.FAILED, reason="forwarding is disabled")
+    for instance, readiness in (1, ready), (2, failed):
+        report = {"hosts": [f"gateway{instance}"], "instance": instance, "readiness": readiness}
+        put_service(page.node, "mqtt", list_healthy(1), kind=CONNTRACK_AGENT, **report)
+    for view in "", "backends", "history":
+        page.open(view)
+        page.wait_text("health-text", "Warning: a failover is at risk. node1 is the leader")
         page.find("#health.warn")
+
+
+def test_truncated_status_is_not_shown_as_healthy(page: DemoPage) -> None:
+    page.open()
+    page.find("#health.good")
+    page.run_script("""window.fetch = async () => new Response('{"name": "no');""")
+    page.wait_text("health-text", "Unreachable")
 
 
 def test_sessions_that_end_with_their_backends_are_not_shown_as_safe(page: DemoPage) -> None:

@@ -435,7 +435,6 @@ def test_session_ends_on_logout_or_token_removal(page: DemoPage) -> None:
     page.open()
     page.wait_text("connection", "Live")
     policy_store.tokens = TokenSet(accepted=(NEW_TOKEN,), anonymous=False)
-    page.server.close_streams()
     page.wait_text("connection", "Unauthorized")
     page.wait_text("health-text", "the access tokens have changed")
     assert page.run_script("return document.getElementById('act-transfer').disabled")
@@ -443,6 +442,10 @@ def test_session_ends_on_logout_or_token_removal(page: DemoPage) -> None:
     log_in(page, NEW_TOKEN)
     page.wait_document("#health-text")
     page.wait_text("connection", "Live")
+    page.run_script("window.send = fetch; window.fetch = () => Promise.reject(new TypeError())")
+    page.click_text("#session", "Log out")
+    page.wait_until(lambda: "You are still logged in" in page.find("body").text, "the failure is shown")
+    page.run_script("window.fetch = window.send")
     page.click_text("#session", "Log out")
     page.wait_document("#login")
     assert page.console_errors("401") == []

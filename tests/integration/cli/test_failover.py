@@ -17,6 +17,7 @@ from rocinante.flows.session import StatusKind
 from rocinante.formats import failover
 from rocinante.state.cluster_versions import LATEST_CLUSTER_VERSION
 from tests.integration.cli.runner import split_columns
+from tests.integration.node.helpers import run_cli
 from tests.support.cluster import Cluster
 from tests.support.polling import wait_until
 
@@ -160,3 +161,24 @@ def test_all_interfaces_have_the_same_result(cluster, gateways, cli):
     status = cli("status")
     assert status.status == 0
     assert sum(line.startswith("Failover: ") and " is unsafe if " in line for line in status.text.splitlines()) == 1
+
+
+def test_summary_of_the_cluster_names_an_unsafe_failover(tmp_path):
+    def get_headline():
+        gateways.report()
+        return cluster.status(1)["headline"]
+
+    with Cluster(tmp_path, nodes=1) as cluster:
+        cluster.start()
+        with Client(cluster.endpoints()) as client:
+            gateways = Gateways(client, None)
+            gateways.second = FAILED
+            cluster.wait_until(lambda: get_headline()["level"] == "warn", "the summary has a warning")
+            result = run_cli("status", "--check", "-c", cluster.endpoint(1))
+            assert (result.returncode, result.stdout.splitlines()[0]) == (0, get_headline()["text"])
+            text = f"a failover of {gateways.name} is unsafe"
+            cluster.wait_until(
+                lambda: get_headline() and text in str(client.cluster.incidents()), "the history has the incident"
+            )
+            gateways.second = READY
+            cluster.wait_until(lambda: get_headline()["level"] == "good", "the cluster is healthy")
