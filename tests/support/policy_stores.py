@@ -16,12 +16,9 @@ class RotatingPolicyStore(PolicyStore):
     def __init__(self) -> None:
         self.lookups = 0
         super().__init__()
+        self.lookups = 0
 
     @property
     def policy(self) -> AccessPolicy:
         self.lookups += 1
         return AccessPolicy(TokenSet(accepted=(OLD_TOKEN if self.lookups == 1 else NEW_TOKEN,), anonymous=False))
-
-    @policy.setter
-    def policy(self, _policy: AccessPolicy) -> None:
-        """Ignores the policy that the base class assigns."""

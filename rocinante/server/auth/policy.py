@@ -163,12 +163,7 @@ class AccessPolicy:
             return False
         current = self._principals_by_credential()
         return any(
-            key not in current
-            or not all(
-                any(granted.covers(permission) for granted in current[key].permissions)
-                for permission in previous_principal.permissions
-            )
-            or current[key].remaining_s(0.0) < previous_principal.remaining_s(0.0)
+            key not in current or not current[key].retains(previous_principal)
             for key, previous_principal in previous._principals_by_credential().items()
             if previous_principal.permissions
         )

@@ -168,6 +168,13 @@ class Principal:
         """The caller's permissions, or its etcd roles, as human-readable strings."""
         return [f"role {role}" for role in self.user.roles] if self.user else [*map(str, self.permissions)]
 
+    def retains(self, earlier: Principal) -> bool:
+        """Returns whether the caller still has all the permissions of `earlier`, and for as long."""
+        return self is earlier or (
+            self.remaining_s(0.0) >= earlier.remaining_s(0.0)
+            and all(any(granted.covers(needed) for granted in self.permissions) for needed in earlier.permissions)
+        )
+
     def remaining_s(self, now_s: float) -> float:
         """Returns the seconds until the permissions expire, or infinity if they never do."""
         return max(0.0, self.expires_s - now_s) if self.expires_s else inf

@@ -15,7 +15,6 @@ import sys
 import threading
 import time
 from dataclasses import KW_ONLY, dataclass
-from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Final, NamedTuple
@@ -353,7 +352,7 @@ class NodeDaemon:
             return EXIT_FAILED
         if self._directory is not None:
             node.monitor.attach_directory(self._directory / "monitoring")
-        self.policy_store.on_revoked = partial(_close_streams, server, rest)
+        self.policy_store.on_revoked = server.close_revoked_streams
         node.monitor.record_start()
         fatal.register_failure_callback(node.report_failure)
         node.start(server.loop)
@@ -458,12 +457,6 @@ class NodeDaemon:
         leader = node.replica.membership.get_member_name(status.leader) if status.leader else "none"
         line = f"{status.role.public_name}, term {status.term}, leader {leader}, commit {status.commit}"
         return f"not ready: {reason}; {line}" if reason else line
-
-
-def _close_streams(server: GrpcServer, rest: RestServer) -> None:
-    """Closes all streams after a revocation. The clients that are still authorized reopen them."""
-    server.close_streams("the access tokens have changed")
-    rest.close_streams()
 
 
 def gil_switch_interval_s(threads: int) -> float:

@@ -75,7 +75,7 @@ def test_reloaded_permissions_apply_and_close_streams(secured_cluster: Cluster, 
         watcher = threading.Thread(target=run_watch)
         watcher.start()
         write_access_file(tmp_path / "access.yaml", "flows: write")
-        reloaded = "the access tokens (1 accepted; sends the first token to peers; 3 callers in the access file)"
+        reloaded = "the access tokens (1 accepted; sends the first token to peers; 3 callers in the access file"
         for number in secured_cluster.nodes:
             reload_config(secured_cluster, number, f"configuration reloaded: {reloaded}")
         watcher.join(30)

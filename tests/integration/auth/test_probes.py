@@ -28,7 +28,7 @@ def test_probe_without_token_names_only_the_kind_of_problem(
     monkeypatch: pytest.MonkeyPatch, field: str, alarm: str, paths: list[str], kind: str
 ) -> None:
     with serve_rest(policy_store=make_policy_store()) as rest:
-        text = f"{alarm}: {DETAIL}"
+        text = alarm.describe(f": {DETAIL}") if isinstance(alarm, Alarm) else f"{alarm}: {DETAIL}"
         status = replace(rest.node.status(), alarms=(text,), **({field: text} if field else {}))
         monkeypatch.setattr(rest.node, "status", lambda: status)
         rest.node.links.link_views = (LinkView("dc2", "dc2", LinkState.DOWN, DETAIL),)

@@ -35,6 +35,7 @@ from rocinante.server.api.grpc.metrics import MethodMetrics
 from rocinante.server.api.grpc.request import find_leading_field
 from rocinante.server.auth.audit import AuditRecord
 from rocinante.server.auth.permissions import ANY_PERMISSION, LINK, PEER, PUBLIC, RequiredPermission
+from rocinante.server.auth.principal import Principal
 
 PeerHandlers = Mapping[str, Callable[[AsyncIterator[bytes]], Awaitable[Message | bytes]]]
 """The handlers of the methods that peers call, by path. Each takes a stream of serialized requests, returns one
@@ -242,6 +243,7 @@ class GrpcRouter:
     async def _dispatch_stream(self, route: MethodRoute, call: TransportCall, payload: Any) -> Message | bytes | None:
         """Runs the handler of a streaming call, which is aborted when the node stops being ready or the caller loses
         its permission."""
+        admitted = None if route.is_always_served else self._shared.authenticate(call)
         if route.is_server_streaming and not route.method.takes_raw_stream:
             call.send_initial_metadata()
         if route.request_type is None or route.method.takes_raw_stream:
@@ -250,15 +252,19 @@ class GrpcRouter:
             work = route.method.handler(GrpcContext(self._shared, call), route.parse_requests(payload))
         else:
             work = route.method.handler(GrpcContext(self._shared, call, payload), route.parse_request(payload))
-        if route.is_always_served:
+        if admitted is None:
             return await work
-        remaining_s = partial(self._permission_remaining_s, route.method.permission, call)
+        remaining_s = partial(self._permission_remaining_s, route.method.permission, call, admitted)
         return await self._shared.streams.run(work, remaining_s)  # type: ignore[arg-type]
 
-    def _permission_remaining_s(self, permission: RequiredPermission, call: TransportCall) -> float:
-        """Returns the number of seconds for which the caller still has the permission that this call requires."""
+    def _permission_remaining_s(
+        self, permission: RequiredPermission, call: TransportCall, admitted: Principal
+    ) -> float:
+        """Returns the number of seconds for which the call may continue. Its handler may have relied on any permission
+        of the `admitted` caller. As in etcd, a user's stream needs only that of its method."""
         principal = self._shared.authenticate(call)
-        return principal.remaining_s(time()) if permission in principal.satisfied else 0.0
+        is_allowed = permission in principal.satisfied and (principal.user or principal.retains(admitted))
+        return principal.remaining_s(time()) if is_allowed else 0.0
 
 
 def _adapt_peer_handler(handler: Callable[[AsyncIterator[bytes]], Awaitable[Message | bytes]]) -> Handler:

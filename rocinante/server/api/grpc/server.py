@@ -206,6 +206,11 @@ class GrpcServer:
 
         asyncio.run_coroutine_threadsafe(drain_connections(), running.loop).result()
 
+    def close_revoked_streams(self) -> None:
+        """Closes the streams whose callers have lost a permission. Those that still suffice may reopen them."""
+        if (running := self._running) is not None:
+            running.loop.call_soon_threadsafe(running.shared.streams.check_permissions)
+
     def close_streams(self, reason: str) -> None:
         """Closes all open streams. Clients may reopen them immediately."""
         if (running := self._running) is not None:

@@ -101,8 +101,6 @@ class RestServerState:
     policy_store: PolicyStore = field(default_factory=PolicyStore)
     grpc_methods: LocalRpcInterface | None = None
     """The gRPC methods for etcd's JSON gateway, or None until the gRPC server has started."""
-    stream_generation: int = 0
-    """Number of times that all event streams were closed because tokens were revoked."""
     queue_depth: Callable[[], int] = lambda: 0
 
     def __post_init__(self, consensus_slots: int) -> None:
@@ -157,11 +155,6 @@ class RestServerState:
     def close(self) -> None:
         """Closes all event streams for shutdown, including those that are blocked waiting."""
         self.closing.set()
-        self.close_streams()
-
-    def close_streams(self) -> None:
-        """Closes the open event streams. Clients can reconnect immediately."""
-        self.stream_generation += 1
         with self._wake_ups_lock:
             for wake_up in self._wake_up_callbacks.values():
                 wake_up()

@@ -209,7 +209,7 @@ class EventStream:
         self._current_principal, server = ctx.current_principal, ctx.server
         self._hidden_kinds = get_hidden_kinds(ctx.principal)
         self._wake_event = threading.Event()
-        self._generation = server.stream_generation
+        self._admitted = ctx.principal
         self._release_stream = server.open_stream(self._wake_event.set)
         self._watch: NodeWatch | None = None
         self._last_role: dict[str, Any] = {}
@@ -257,9 +257,10 @@ class EventStream:
     def _should_close(self) -> bool:
         """Whether the stream must close, because the server closed it or the client's permissions were revoked or have
         expired."""
-        if self._server.closing.is_set() or self._server.stream_generation != self._generation:
+        if self._server.closing.is_set():
             return True
-        return not _may_read_events(self._current_principal(), self._subscription)
+        principal = self._current_principal()
+        return not (_may_read_events(principal, self._subscription) and principal.retains(self._admitted))
 
     def chunks(self) -> Iterator[bytes]:
         yield STREAM_PREAMBLE

@@ -96,9 +96,6 @@ class RestServer:
         """Replaces the allowed host names, effective from the next request."""
         self._allowed_hosts.configure(names)
 
-    def close_streams(self) -> None:
-        self._server_state.close_streams()
-
     @property
     def port(self) -> int:
         """The port that the server listens on, once started."""
