@@ -2,8 +2,8 @@
 
 A correction shifts everything that was stamped with the wrong time, so flows and stick entries keep their remaining
 lifetime. Writers may have set timestamps from their own correct clocks, so a timestamp is shifted only if it is closer
-to the wrong time than to the new one. From cluster version 9, a step forward shifts the deadlines of all flows.
-Leases and sessions expire by uptime, which is not affected.
+to the wrong time than to the new one. From cluster version 9, a step forward of up to 60 days shifts the deadlines of
+all flows. Leases and sessions expire by uptime, which is not affected.
 
 Flows from linked datacenters use their source's time and are not shifted. Neither are the stamps of replicated keys, or
 of stick entries in a linked cluster: other datacenters already have them, and a later write must exceed them there.
@@ -33,6 +33,8 @@ _FENCE_LAYOUT: Final = struct.Struct(">QB")
 _CHUNK_ROWS: Final = 65_536
 
 _Handlers = Mapping[int, Callable[[memoryview], CommandValue | bytes]]
+_AMBIGUOUS_STEP_MS_MAX: Final = 60 * 86_400_000
+"""Half of a larger step exceeds any plausible lifetime, so a deadline beyond it comes from a correct clock."""
 
 
 class TimeCorrection(NamedTuple):
@@ -136,7 +138,7 @@ def _correct_flow_timestamps(state: ReplicatedState, correction: TimeCorrection)
 
     # A deadline beyond the middle of a forward step can come from a client's correct clock, or from a long lifetime.
     # The first kind then expires late, which loses nothing.
-    shifts_all = state.cluster_version.lossless_time_steps and correction.offset_ms > 0
+    shifts_all = state.cluster_version.lossless_time_steps and 0 < correction.offset_ms <= _AMBIGUOUS_STEP_MS_MAX
     shift_deadlines = partial(_shift_deadlines, offset=correction.offset_ms)
     correct_deadlines = shift_deadlines if shifts_all else correction.correct_timestamps
     for origin in state.tables.tables.keys() - state.tables.links.imports.keys():

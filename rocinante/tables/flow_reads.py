@@ -107,6 +107,11 @@ class FlowReadMixin:
                 entries[position] = entry
         return entries
 
+    def has_flows_of_others(self, origin: str) -> bool:
+        """Returns whether any flow has another origin. It takes no lock."""
+        tables = self._tables.tables
+        return len(tables) > (origin in tables)
+
     def has_ipv6_flows(self) -> bool:
         """Returns whether any flow has an IPv6 key, which may be IPv4-mapped. Takes no lock."""
         return any(store.key_bytes == KEY_V6_BYTES for store in self._tables.get_stores())

@@ -201,8 +201,8 @@ CONFLICT_RULES: Final = (
         "a wiped datacenter does not date its deletions",
         (
             "server/api/handlers/flows.py",
-            "bool(state.cluster_version.universal_tombstones or state.imports or state.links.tracks_changes)",
-            "bool(state.imports)",
+            "    if state.imports or state.links.tracks_changes:",
+            "    if not state.imports:\n        return False\n    if state.imports:",
         ),
         test="tests/integration/links/test_shared_data.py::test_deletion_before_first_import_ends_earlier_remote_write",
     ),

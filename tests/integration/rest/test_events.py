@@ -30,23 +30,27 @@ def open_event_stream(
 
 
 @pytest.mark.slow
-def test_stream_sends_raft_role_first_then_changes_with_log_index_as_id(rest: RestHarness) -> None:
+def test_stream_sends_raft_role_first_then_changes_with_their_position_as_id(rest: RestHarness) -> None:
     with open_event_stream(rest) as stream:
         assert next(stream)[:2] == ("role", {"role": "leader", "term": 2, **get_leader_fields(rest)})
         put = rest.http.put("/v1/kv/a%0Ab", content=b"1\n2")
         event = next(stream)
-        assert (event.name, event.id) == ("kv", put.headers["rocinante-index"])
+        assert (event.name, get_index(event.id)) == ("kv", put.headers["rocinante-index"])
         assert (event.data["type"], event.data["key"], event.data["value"]) == ("put", "a\nb", "1\n2")
         rest.http.delete("/v1/kv/a%0Ab")
         assert next(stream).data["type"] == "delete"
         written = rest.json("POST", "/v1/flows", json=[make_flow_json(), make_flow_json(port=2)])
         event = next(stream)
-        assert (event.name, event.id, event.data["records"]) == ("flow", str(written["index"]), 2)
+        assert (event.name, get_index(event.id), event.data["records"]) == ("flow", str(written["index"]), 2)
         assert {item["source"]["port"] for item in event.data["flows"]} == {1000, 2}
         rest.http.delete(f"/v1/flows/{event.data['flows'][0]['id']}")
         assert next(stream).data["ids"] == [event.data["flows"][0]["id"]]
         rest.node.be_without_leader()
         assert next(stream)[:2] == ("role", {"role": "follower", "term": 2} | dict.fromkeys(get_leader_fields(rest)))
+
+
+def get_index(position: str) -> str:
+    return position.partition("-")[0]
 
 
 def get_leader_fields(rest: RestHarness) -> dict[str, Any]:
@@ -71,13 +75,13 @@ def test_stream_without_matching_events_can_resume(rest: RestHarness) -> None:
     written = [rest.http.put(f"/v1/kv/{name}", content=b"").headers["rocinante-index"] for name in "ab"]
     with open_event_stream(rest, "types=kv,status&prefix=b", {"Last-Event-ID": start_id}) as stream:
         assert next(event for event in stream if event.name == "kv").data["key"] == "b"
-        assert stream.last_id == written[-1]
+        assert get_index(stream.last_id) == written[-1]
         last = rest.http.put("/v1/kv/a", content=b"").headers["rocinante-index"]
-        while stream.last_id != last:
+        while get_index(stream.last_id) != last:
             next(stream)
     rest.node.clear_watch_history()
     rest.http.put("/v1/kv/b2", content=b"")
-    with open_event_stream(rest, "types=kv&prefix=b", {"Last-Event-ID": last}) as stream:
+    with open_event_stream(rest, "types=kv&prefix=b", {"Last-Event-ID": stream.last_id}) as stream:
         assert next(stream).data["key"] == "b2"
 
 
@@ -128,7 +132,7 @@ def test_unavailable_history_reports_resume_index(rest: RestHarness) -> None:
     with open_event_stream(rest, "types=kv", {"Last-Event-ID": "999999"}) as stream:
         (event,) = stream
     assert event.name == "fell-behind"
-    assert event.id == str(event.data["index"]) == str(rest.node.status().applied)
+    assert get_index(event.id) == str(event.data["index"]) == str(rest.node.status().applied)
 
 
 def test_slow_reader_gets_fell_behind_event() -> None:

@@ -44,14 +44,14 @@ def test_invalid_delete_names_parameter_and_deletes_nothing(shared: RestHarness,
 def test_interrupted_delete_reports_progress(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without the partial count, a client that retries would count only the remaining flows."""
     write_flows(rest, make_flow_json(), make_flow_json("2001:db8::9"))
-    fail_one_proposal(rest, monkeypatch, CommandKind.FLOW_DELETE_WHERE)
+    fail_one_proposal(rest, monkeypatch, CommandKind.FLOW_END_WHERE)
     with RestClient(str(rest.http.base_url), discover=False) as client:
         assert client.flows.delete_where(everything=True).deleted == 2
 
 
 def test_bulk_delete_returns_503_if_first_proposal_fails(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     write_flows(rest, make_flow_json())
-    fail_one_proposal(rest, monkeypatch, CommandKind.FLOW_DELETE_WHERE, after=0)
+    fail_one_proposal(rest, monkeypatch, CommandKind.FLOW_END_WHERE, after=0)
     assert "the leader has changed" in rest.error("DELETE", "/v1/flows?all", 503)
 
 

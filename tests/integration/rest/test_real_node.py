@@ -138,7 +138,11 @@ def test_follower_forwards_writes_and_streams_events(cluster: Cluster) -> None:
             before = str(int(put.headers["rocinante-index"]) - 1)
             assert other.get("/v1/kv/via/follower?raw").content == b"1"
             event = next(stream)
-            assert (event.name, event.data["key"], event.id) == ("kv", "via/follower", put.headers["rocinante-index"])
+            assert (event.name, event.data["key"], event.id.partition("-")[0]) == (
+                "kv",
+                "via/follower",
+                put.headers["rocinante-index"],
+            )
             written = http.post("/v1/flows", json=[make_flow_json(), make_flow_json("2001:db8::1")]).json()
             event = next(stream)
             assert (event.id, len(event.data["flows"])) == (str(written["index"]), 2)

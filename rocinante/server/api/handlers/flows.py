@@ -357,7 +357,7 @@ async def delete_authorized(
         by_key = dict(sorted(zip(map(unmap_key, keys), times, strict=True)))  # keeps a flow's latest decision
         stored_keys = state.resolve_stored_flow_keys(by_key)
         body = encode_decisions([by_key[unmap_key(key)] for key in stored_keys])
-        body += encode_delete("" if _keeps_tombstones(ctx.node) else target_origin, stored_keys)
+        body += encode_delete("" if _dates_deletions(ctx.node) else target_origin, stored_keys)
         return await ctx.propose(CommandKind.FLOW_RELEASE, body)
     kind, prefix, stored_origin = plan_deletion(ctx.node, origin, target_origin)
     return await ctx.propose(kind, prefix + encode_keys(state.resolve_stored_flow_keys(keys, stored_origin)))
@@ -368,18 +368,20 @@ def plan_deletion(node: NodeInterface, origin: str, target_origin: str) -> tuple
     `origin` is the requested origin, and `target_origin` the datacenter that it stands for."""
     state = node.state
     ends_everywhere = origin in ("", _ALL_ORIGINS) or origin in state.imports
-    if not (_keeps_tombstones(node) and ends_everywhere):
+    if not (_dates_deletions(node) and ends_everywhere):
         return CommandKind.FLOW_DELETE, encode_origin(target_origin), target_origin
     linked_origin = origin if origin in state.imports else ""
     prefix = encode_flow_end_prefix(node.now_ms() + state.links.max_skew_ms, linked_origin)
     return CommandKind.FLOW_END, prefix, linked_origin
 
 
-def _keeps_tombstones(node: NodeInterface) -> bool:
-    """Returns whether deletions leave tombstones, and must therefore be dated."""
+def _dates_deletions(node: NodeInterface) -> bool:
+    """Returns whether a deletion carries its time, and ends the flow under all origins. Without links, the flows that
+    clients have written under other origins are independent, so it does only while there are none."""
     state = node.state
-    # A wiped datacenter has no imports yet.
-    return bool(state.cluster_version.universal_tombstones or state.imports or state.links.tracks_changes)
+    if state.imports or state.links.tracks_changes:  # a wiped datacenter has no imports yet
+        return True
+    return state.cluster_version.universal_tombstones and not state.has_flows_of_others(node.summary().datacenter)
 
 
 def _require_condition(flow_filter: FlowFilter, action: str, *, match_all: bool) -> None:
@@ -428,7 +430,7 @@ async def delete_where(
 def _build_filtered_deletion(ctx: RequestContext, body: bytes) -> tuple[CommandKind, bytes]:
     """Returns the command for a FLOW_DELETE_WHERE body. The deletion is dated like one by key."""
     state = ctx.node.state
-    if _keeps_tombstones(ctx.node):
+    if _dates_deletions(ctx.node):
         return CommandKind.FLOW_END_WHERE, encode_end_where(ctx.node.now_ms() + state.links.max_skew_ms, body)
     return CommandKind.FLOW_DELETE_WHERE, body
 
