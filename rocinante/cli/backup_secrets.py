@@ -20,11 +20,13 @@ from rocinante.cli.output import print_error
 from rocinante.errors import FailedPrecondition
 from rocinante.files import write_file_atomically
 from rocinante.formats.snapshot_file import SavedSnapshot
+lazy from rocinante.client.status_types import Status
 lazy from rocinante.config import NO_FILE, ClusterConfig
 lazy from rocinante.config.external_checks import SERVICE_USER
 lazy from rocinante.config.load import DEFAULT_ACCESS_FILE, default_secret_file
+lazy from rocinante.config.node_lock import local_node_addresses
 lazy from rocinante.net.certificates import format_utc_time, parse_authorities
-lazy from rocinante.server.auth.access_file import read_caller_entries
+lazy from rocinante.server.auth.access_file import read_access_config, read_caller_entries
 
 _YAML: Final = "rocinante.yaml"
 _SECRET: Final = "secret"
@@ -32,6 +34,7 @@ _TOKENS: Final = "tokens"
 _ACCESS: Final = "access.yaml"
 _AUTHORITY: Final = "tls/authority.crt"
 _PUBLIC_FILES: Final = (_YAML, _AUTHORITY)
+_OUTDATED_KINDS: Final = ("access-differs", "secret-differs", "member-silent")
 _FILE_BYTES_MAX: Final = 16 << 20
 
 type Files = Mapping[str, bytes]
@@ -62,6 +65,22 @@ def locate_files(path: Path, config: ClusterConfig) -> dict[str, Path]:
 def read_host_files(path: Path, config: ClusterConfig) -> Files:
     """Raises OSError."""
     return {role: file.read_bytes() for role, file in locate_files(path, config).items() if os.path.lexists(file)}
+
+
+def read_current_files(path: Path, config: ClusterConfig, status: Status) -> Files:
+    """Returns this host's files for a backup of the cluster with this `status`.
+
+    Raises FailedPrecondition if they may be outdated, because a rebuild would then revive a revoked token, and
+    ConfigError or OSError if a node could not start with them."""
+    if (config.name, config.datacenter) != (status.cluster, status.datacenter):
+        raise FailedPrecondition(f"{path} describes another cluster")
+    local_addresses = local_node_addresses(config)
+    local_names = {node.name for node in config.controllers if node.address in local_addresses}
+    for alert in status.health_summary.concerns if status.health_summary else ():
+        if alert.kind in _OUTDATED_KINDS and alert.subject in local_names:
+            raise FailedPrecondition(f"this host's files may be outdated: {alert.text}")
+    read_access_config(config.auth)
+    return read_host_files(path, config)
 
 
 def write_archive(backup: Path, files: Files) -> None:
@@ -128,6 +147,8 @@ def plan_secrets(
             f"callers would be locked out. {_offer_backup(archived, saved)} If you have replaced or removed those "
             "files on purpose, add --secrets host"
         )
+    if _ACCESS not in planned and (lost := ", ".join(sorted({*_list_callers(archived)} - {*_list_callers(present)}))):
+        print_error(f"warning: these callers stay revoked, because this host's access file lacks them: {lost}")
     if planned:
         print_error(f"installing {', '.join(sorted(planned))}, {_describe_callers(planned, saved)}")
     return planned
@@ -146,7 +167,8 @@ def _install_file(role: str, file: Path, content: bytes) -> None:
     file.parent.mkdir(parents=True, exist_ok=True)
     write_file_atomically(file, content, mode=0o600)
     with suppress(KeyError, PermissionError):  # without the package or root, the node runs as this user
-        os.chown(file, -1, grp.getgrnam(SERVICE_USER).gr_gid)
+        if role not in _PUBLIC_FILES:
+            os.chown(file, -1, grp.getgrnam(SERVICE_USER).gr_gid)
         file.chmod(_choose_mode(role))
 
 
@@ -165,11 +187,15 @@ def _offer_backup(files: Files, saved: SavedSnapshot) -> str:
     return f"Add --secrets backup to install the files of the backup, {_describe_callers(files, saved)}."
 
 
-def _describe_callers(files: Files, saved: SavedSnapshot) -> str:
-    with tempfile.NamedTemporaryFile() as file:
+def _list_callers(files: Files) -> list[str]:
+    with tempfile.NamedTemporaryFile(suffix=f"-{_ACCESS}") as file:
         file.write(files.get(_ACCESS, b""))
         file.flush()
-        names = ", ".join(caller.name for caller in read_caller_entries(Path(file.name)))
+        return [caller.name for caller in read_caller_entries(Path(file.name))]
+
+
+def _describe_callers(files: Files, saved: SavedSnapshot) -> str:
+    names = ", ".join(_list_callers(files))
     return (
         f"as of {format_utc_time(saved.taken_ms / 1000)}. A token that was revoked since then becomes valid again"
         + (f" (callers: {names})" if names else "")

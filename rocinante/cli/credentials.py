@@ -64,14 +64,14 @@ def find_credentials(config: ClusterConfig | None, endpoints: Collection[str], *
 def _is_being_secured(config: ClusterConfig) -> bool:
     """Returns whether the secret admits anonymous callers. Some nodes may then have no TLS yet."""
     secret = config.auth.secret_file
-    return _is_readable(secret) and config.is_being_secured(read_tokens(secret))
+    return is_readable(secret) and config.is_being_secured(read_tokens(secret))
 
 
 def _find_authority(config: ClusterConfig | None, *, is_local: bool, is_listed: bool) -> Path | None:
     """Returns the file with the cluster's CA certificates, or None if the command should use plaintext."""
     files = config.tls_files if config and not config.tls.plain else None
     configured = files.authority if files and isinstance(files.authority, Path) else None
-    if configured and _is_readable(configured):
+    if configured and is_readable(configured):
         return configured
     if is_local and LOCAL_CA_FILE.is_file():
         return LOCAL_CA_FILE
@@ -88,7 +88,7 @@ def _trusts_only(trusted: Path, authority: Path) -> bool:
 
 def _find_token(config: ClusterConfig | None, *, is_local: bool) -> str:
     files = (config.auth.node_token_file if config else None, LOCAL_TOKEN_FILE if is_local else None)
-    file = next((file for file in files if file and _is_readable(file)), None)
+    file = next((file for file in files if file and is_readable(file)), None)
     return next(iter(read_tokens(file).accepted), "") if file else ""
 
 
@@ -97,11 +97,11 @@ def _find_required_certificate(config: ClusterConfig | None) -> dict[str, str]:
     if config is None or not config.requires_client_certificates:
         return {}
     files = {CERT_ENV_VAR: config.tls.certificate, KEY_ENV_VAR: config.tls.key}
-    is_available = all(not os.environ.get(name) and _is_readable(path) for name, path in files.items())
+    is_available = all(not os.environ.get(name) and is_readable(path) for name, path in files.items())
     return {name: str(path) for name, path in files.items()} if is_available else {}
 
 
-def _is_readable(file: Path) -> bool:
+def is_readable(file: Path) -> bool:
     return os.access(file, os.R_OK) and file.is_file()
 
 

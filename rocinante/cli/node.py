@@ -21,7 +21,12 @@ from rocinante.errors import EXIT_USAGE, ConfigError
 from rocinante.identity import format_endpoint, format_id, server_id
 from rocinante.version import DATA_FORMAT, PROTOCOL_VERSION, __version__
 lazy from rocinante.config import load_config
-lazy from rocinante.config.external_checks import check_audit_file, check_tls_files, resolve_host_names
+lazy from rocinante.config.external_checks import (
+    check_audit_file,
+    check_listen_addresses,
+    check_tls_files,
+    resolve_host_names,
+)
 lazy from rocinante.config.parsers import parse_listen_addresses
 lazy from rocinante.net import http2
 lazy from rocinante.server.auth.config_checks import check_access_config
@@ -176,6 +181,7 @@ def check_config(ctx: typer.Context, file: Annotated[Path, argument("FILE", "Clu
     try:
         cluster_config, warnings = load_config(file)
         warnings += check_access_config(file, cluster_config) + check_tls_files(file, cluster_config)
+        check_listen_addresses(file, cluster_config)
         warnings += check_audit_file(file, cluster_config)
         is_read_by_units = file.resolve() == credentials.LOCAL_CONFIG_FILE.resolve()
         warnings += check_data_directories(file, cluster_config, is_read_by_units=is_read_by_units)

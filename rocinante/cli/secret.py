@@ -99,8 +99,8 @@ def print_authority(
 ) -> None:
     """Print the cluster's CA certificate in PEM format, for tools such as curl, etcdctl and Prometheus.
 
-    It comes from the caller's token, or else from this host's secret. It is not confidential. Import only the output of
-    --browser into a browser or a system's trust store, because the CA itself can certify any site."""
+    It comes from the secret of --config, the caller's token, or else this host's secret. It is not confidential. Import
+    only the output of --browser into a browser or a trust store, because the CA itself can certify any site."""
     config_file = get_settings(ctx).config
     pem = _create_browser_authority(config_file) if browser else _find_authorities(config_file)
     print_result(ctx, {"certificates": pem}, pem.splitlines())
@@ -108,7 +108,9 @@ def print_authority(
 
 def _find_authorities(config_file: Path | None) -> str:
     authorities = split_token(resolve_client_token(None)).authorities
-    if not authorities and (config := credentials.load_node_config(config_file)):
+    config = credentials.load_node_config(config_file) if config_file or not authorities else None
+    # The token's CAs are outdated while the secret is being replaced.
+    if config and (not authorities or credentials.is_readable(config.auth.secret_file)):
         authorities = credentials.read_cluster_authorities(config)
     if not authorities:
         raise NotFound("no CA was found: run the command on a node's host, or give it a token that was created there")

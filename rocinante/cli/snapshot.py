@@ -21,7 +21,7 @@ from rocinante.cli.backup_secrets import (
     install_secrets,
     plan_secrets,
     provide_yaml,
-    read_host_files,
+    read_current_files,
 )
 from rocinante.cli.backup_source import BackupSource, select_backup_source
 from rocinante.cli.common import (
@@ -48,6 +48,7 @@ from rocinante.formats.snapshot_file import SavedSnapshot, SnapshotWriter, read_
 from rocinante.identity import format_id
 from rocinante.limits import MIB
 lazy from rocinante.client import Client
+lazy from rocinante.client.status_types import Status
 lazy from rocinante.config import ClusterConfig, NodeConfig, StorageEngine, load_config
 lazy from rocinante.server.node.persistence.data_directory import choose_restore_target
 lazy from rocinante.server.node.restore import (
@@ -234,25 +235,25 @@ def create_backup(
         with cli_settings.connect() as client:
             source = select_backup_source(client, cli_settings)
             status = source.status
+            host_files = _read_cluster_files(cli_settings, client.cluster.status(source.endpoint))
             file = backups.new_backup_path(status.cluster, status.datacenter)
             with exit_on_sigterm(), SnapshotWriter(file) as writer:
                 state = _download_snapshot(client, source, file, writer, backups.check_free_space)
                 saved = writer.finish(status.cluster, status.datacenter, *state.position, status.lineage)
-        backups.add_backup(file, saved, _read_cluster_files(cli_settings, saved))
+        backups.add_backup(file, saved, host_files)
         deleted = backups.prune(saved, keep)
     counts = _count_snapshot_contents(state)
     lines = [f"saved to {_format_snapshot_summary(file, saved, counts)}", *(f"deleted {path}" for path in deleted)]
     print_result(ctx, {"path": os.fspath(file), **asdict(saved), **counts, "deleted": deleted}, lines)
 
 
-def _read_cluster_files(cli_settings: CliSettings, saved: SavedSnapshot) -> Files:
-    """Returns this host's YAML and secrets if they belong to the saved cluster. Otherwise prints a warning."""
+def _read_cluster_files(cli_settings: CliSettings, status: Status) -> Files:
+    """Returns this host's YAML and secrets if they are those of the saved cluster. Otherwise prints a warning."""
+    reason = "this host does not have the cluster's YAML"
     try:
-        config = credentials.load_node_config(cli_settings.config)
-        if config and (config.name, config.datacenter) == (saved.cluster, saved.datacenter):
-            return read_host_files(cli_settings.config or credentials.LOCAL_CONFIG_FILE, config)
-        reason = "this host does not have the cluster's YAML"
-    except (ConfigError, OSError) as error:
+        if config := credentials.load_node_config(cli_settings.config):
+            return read_current_files(cli_settings.config or credentials.LOCAL_CONFIG_FILE, config, status)
+    except (ConfigError, FailedPrecondition, OSError) as error:
         reason = str(error)
     print_error(f"warning: the backup lacks the YAML, the secret and the callers: {reason}")
     return {}

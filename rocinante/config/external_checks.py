@@ -61,6 +61,16 @@ def check_referenced_file(
     return _check_service_user_access(location, file)
 
 
+def check_listen_addresses(path: Path, config: ClusterConfig) -> None:
+    """Raises ConfigError if a node whose address is on this host cannot listen on one of its `listen` addresses."""
+    local_addresses = local_node_addresses(config) if any(node.listen for node in config.controllers) else ()
+    for node in config.controllers:
+        for address in node.listen if node.address in local_addresses else ():
+            if not is_local_address(address):
+                location = option_location(path, "controllers")
+                raise ConfigError([f"{location}: {node.name} listens on {address}, which is not on this host"])
+
+
 def check_audit_file(path: Path, config: ClusterConfig) -> list[str]:
     """Returns warnings. Raises ConfigError if a node on this host could not write its audit log."""
     file = config.auth.audit_file

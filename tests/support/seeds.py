@@ -1,8 +1,14 @@
-"""Divides the seeds of a randomized test between CI and the release gate."""
+"""The default random seed for tests that do not define their own."""
 
-import pytest
+import os
+import secrets
+from typing import Final
+
+SEED_VARIABLE: Final = "ROCINANTE_TEST_SEED"
+SEED: Final = int(os.environ.get(SEED_VARIABLE) or 1)
+"""Fixed by default, so that every run tests the same cases."""
 
 
-def list_seeds(count, *, in_ci):
-    """Returns the parameters 0 to `count` - 1. Only `make regression-seeds` runs those from `in_ci` on."""
-    return [pytest.param(seed, marks=[pytest.mark.extended] * (seed >= in_ci)) for seed in range(count)]
+def exploration_seed() -> int:
+    """Returns the seed for a run that explores new cases: `ROCINANTE_TEST_SEED` if it is set, else a random one."""
+    return SEED if os.environ.get(SEED_VARIABLE) else 1 + secrets.randbelow(2**31 - 1)

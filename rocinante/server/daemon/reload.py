@@ -113,9 +113,8 @@ class ConfigReloader:
         """Raises ConfigError if the node could not restart with its data."""
         running = self._config
         if requested.storage.engine is not StorageEngine.MEMORY and requested.cluster_id() != running.cluster_id():
-            raise ConfigError(
-                [f"{self._path}: the data belongs to the cluster {running.name} in {running.datacenter}: revert both"]
-            )
+            owner = f"the cluster {running.name} in {running.datacenter}"
+            raise ConfigError([f"{self._path}: the data belongs to {owner}: revert `name` or `datacenter`"])
 
     def _apply_reload_plan(self, plan: ReloadPlan) -> None:
         config = plan.running

@@ -29,7 +29,10 @@ def find_config_problems(
             text = f"the YAML of {name} differs from that of {_list_names(others)} in {_list_names(keys)}"
             yield CodedText("yaml-differs", text)
     if others := _find_opponents(name, reports, _summarize_secret):
-        part = "tokens" if own.authorities == reports[others[0]].authorities else "CA"
+        own_tokens, other_tokens = (
+            _select_grants(reports[each].grants, of_callers=False) for each in (name, others[0])
+        )
+        part = "CAs, or in the order of its entries" if own_tokens == other_tokens else "tokens"
         text = f"the secret or token file of {name} differs from that of {_list_names(others)} in its {part}"
         yield CodedText("secret-differs", text)
     if others := _find_opponents(name, reports, lambda report: _select_grants(report.grants, of_callers=True)):

@@ -40,12 +40,12 @@ def _digest(content: bytes) -> bytes:
 
 
 def encode_report(
-    config: ClusterConfig, grants: Grants, authorities: Sequence[bytes], *, is_supervised: bool
+    config: ClusterConfig, grants: Grants, secret_order: Sequence[bytes], *, is_supervised: bool
 ) -> pb.ConfigReport:
     message = pb.ConfigReport(
         controllers=() if is_supervised else sorted(node.id for node in config.controllers),
         options={key: _digest(repr(value).encode()) for key, value in list_shared_options(config).items()},
-        authorities=_digest(b"".join(sorted(authorities))),
+        authorities=_digest(b"".join(secret_order)),
     )
     for credential, (caller, permissions, expires_s) in sorted(grants.items()):
         may = sorted(map(str, permissions))

@@ -20,6 +20,7 @@ from rocinante.net.tls_manager import TlsManager
 from rocinante.pb.v1 import peer_pb2
 from rocinante.raft.options import RaftOptions
 from rocinante.raft.types import NONE
+from rocinante.server.auth.policy import hash_token
 from rocinante.server.auth.policy_store import PolicyStore
 from rocinante.server.datacenter_links import LinkDialer, LinkManager
 from rocinante.server.interfaces import (
@@ -227,7 +228,9 @@ class Node:
         authorities: Sequence[bytes] = ()
         if self.tls is not None and self.config.tls.files is None:
             authorities = parse_authorities(self.tls.parts.authority, self.config.auth.secret_file)
-        return encode_report(self.config, self.policy_store.grants, authorities, is_supervised=self._is_supervised)
+        # A node that has missed the second step of a rotation differs only in which CA and token it presents.
+        secret_order = *authorities, hash_token(self.policy_store.tokens.presented).encode()
+        return encode_report(self.config, self.policy_store.grants, secret_order, is_supervised=self._is_supervised)
 
     def _find_config_problems(self) -> tuple[CodedText, ...]:
         reports, transport = self.replica.config_reports, self.replica.transport

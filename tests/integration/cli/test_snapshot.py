@@ -25,6 +25,7 @@ from rocinante.raft.types import MembershipConfig
 from rocinante.server.interfaces import SnapshotInfo
 from rocinante.server.node.bootstrap import load_node_storage
 from rocinante.server.node.persistence.snapshot_stream import encode_snapshot_header
+from rocinante.server.node.restore import choose_index_offset
 from rocinante.stick_tables import KeyType, StickEntry, StickTable
 from rocinante.storage import read_identity
 from tests.integration.cli.runner import RunCli
@@ -103,7 +104,8 @@ def test_saved_state_is_restored_on_every_node(
             assert (key.value, key.version, key.mod_revision) == (b"7" * 20, 1, 9)
             assert [view.entries for view in opened.state.list_stick_tables("ids")] == [3]
             assert opened.state.revision == saved["revision"] + RESTORE_SKIP
-            assert opened.state.position == (saved["index"] + RESTORE_SKIP, saved["term"])
+            skipped = RESTORE_SKIP + choose_index_offset("second")
+            assert opened.state.position == (saved["index"] + skipped, saved["term"])
             assert opened.identity.cluster_id == cluster_id("test", "dc1", "second") != cluster_id("test", "dc1")
             assert (opened.recovering, opened.bootstrap_position) == (True, opened.state.position)
         finally:

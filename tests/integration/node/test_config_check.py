@@ -11,7 +11,7 @@ import yaml
 from rocinante.config import ClusterConfig
 from rocinante.config.parsers import OPTION_METADATA_KEY
 from tests.integration.node.helpers import reload_config, run_cli
-from tests.support.cluster import Cluster, free_ports
+from tests.support.cluster import Cluster, allow_anonymous, free_ports
 
 pytestmark = pytest.mark.slow
 
@@ -77,14 +77,22 @@ def test_node_starts_with_every_accepted_option(cluster, section, key, value):
         cluster.wait_until(lambda: cluster.nodes[1].status(), "the node serves its status")
 
 
+def listen_on(options, address):
+    options["auth"] = allow_anonymous(Path(options["storage"]["dataDir"]))
+    options["controllers"][0]["listen"] = address
+
+
 @pytest.mark.parametrize(
     ("change", "cause"),
     [
         (lambda options: options.update(datacenter="fra"), "belongs to datacenter dc1"),
+        (lambda options: options.update(name="other"), "would start empty"),
+        (lambda options: listen_on(options, "192.0.2.77"), "is not on this host"),
+        (lambda options: options["storage"].update(dataDir=__file__), "is not a directory"),
         (lambda options: options["controllers"][0].update(port=free_ports(1)[0]), "address and port cannot change"),
     ],
 )
-def test_change_of_a_permanent_value_is_refused(cluster, change, cause):
+def test_change_that_would_stop_or_empty_the_node_is_refused(cluster, change, cause):
     result = check_change(cluster, change)
     assert result.returncode == 2
     assert cause in " ".join(result.stderr.split())

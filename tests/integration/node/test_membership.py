@@ -183,7 +183,7 @@ def test_unstarted_learner_cannot_be_promoted(tmp_path: Path) -> None:
         )
         with Client(cluster.endpoint(1)) as client:
             (learner,) = (member for member in client.cluster.members().members if member.learner)
-            with pytest.raises(FailedPrecondition, match="node2 has not reported its status yet"):
+            with pytest.raises(FailedPrecondition, match=r"promote it once it (is running and )?has caught up"):
                 client.cluster.promote(learner.id)
         assert get_members(cluster, 1) == expected
         cluster.put(1, "promotion/goes on", "v")

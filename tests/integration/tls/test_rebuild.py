@@ -91,8 +91,22 @@ def test_missing_access_file_needs_a_decision(saved, tmp_path):
 def test_revocation_on_the_host_survives(saved, tmp_path, options):
     copy_files(saved[0], tmp_path, *FILES)
     (tmp_path / "access.yaml").write_text("")
-    assert restore(saved[1], tmp_path, *options) == (0, "")
+    status, message = restore(saved[1], tmp_path, *options)
+    assert status == 0
+    assert "stay revoked, because this host's access file lacks them: app" in message
     assert not (tmp_path / "access.yaml").read_text()
+
+
+def test_invalid_access_file_is_not_saved(saved, tmp_path):
+    cluster = saved[0]
+    copy_files(cluster, tmp_path, *FILES)
+    (tmp_path / "access.yaml").write_text("- {name: app, mya: admin}")
+    cluster.start()
+    result = run_command("--config", tmp_path / "cluster.yaml", "snapshot", "backup", tmp_path / "backups")
+    cluster.stop(1)
+    assert result.returncode == 0
+    assert "the backup lacks the YAML, the secret and the callers" in " ".join(result.stderr.split())
+    assert [file.suffix for file in tmp_path.glob("backups/*.snap*")] == [".snap"]
 
 
 def test_backup_without_its_secrets_warns(saved, tmp_path):

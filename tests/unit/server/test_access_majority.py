@@ -154,7 +154,7 @@ def list_problems(name, *messages):
     [
         (report(app()), "access-differs", "from that of node2, node3: only it lists app"),
         (report(tokens=TokenSet(NODE, (NODE, OLD_NODE), anonymous=False)), "secret-differs", "in its tokens"),
-        (report(authorities=[b"old"]), "secret-differs", "in its CA"),
+        (report(authorities=[b"old"]), "secret-differs", "in the order of its entries"),
         (report(config=replace(CONFIG, timers=TimerOptions(election_ms=3_000))), "yaml-differs", "timers.electionMs"),
         (report(config=replace(CONFIG, controllers=CONFIG.controllers[:2])), "controllers-outdated", "voter node3"),
     ],

@@ -13,7 +13,7 @@ from rocinante.state.command import encode_outcome
 from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import FrozenState
 from tests.support.limits import find_limit_module
-from tests.support.seeds import list_seeds
+from tests.support.seed_parameters import list_seeds
 from tests.unit.state.harness import copy_machine, state_digest
 from tests.unit.state.scenario import EntryGenerator
 

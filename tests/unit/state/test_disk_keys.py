@@ -29,7 +29,7 @@ from rocinante.state.machine import StateMachine
 from rocinante.state.snapshot.encode import inline_key_versions
 from rocinante.storage.leveldb import KeyStoreManager
 from tests.support.memory_store import MemoryKeyStoreManager
-from tests.support.seeds import list_seeds
+from tests.support.seed_parameters import list_seeds
 from tests.unit.state.harness import Driver, InterleavingLock, state_digest
 from tests.unit.state.two_stores import MachinePair, new_disk_machine
 

@@ -18,7 +18,7 @@ from rocinante.state.flow_lifetimes import UpdateLifetimes
 from rocinante.state.flow_update import ExistenceCondition, FlowUpdateOptions, encode_flow_update
 from rocinante.tables import constants as table_constants
 from rocinante.tables.flow_commands import encode_delete, encode_flow_end, encode_put
-from tests.support.seeds import list_seeds
+from tests.support.seed_parameters import list_seeds
 from tests.unit.state.flow_workload import (
     SESSIONS,
     TIMEOUTS,

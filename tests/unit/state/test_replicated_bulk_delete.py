@@ -15,7 +15,7 @@ from rocinante.state.kv import mvcc
 from rocinante.state.leases import encode_lease_grant
 from rocinante.state.machine import StateMachine
 from rocinante.state.replicated_keys.keys import DELETED_SIZE
-from tests.support.seeds import list_seeds
+from tests.support.seed_parameters import list_seeds
 from tests.unit.state.harness import Driver, copy_machine, snapshot_chunks, state_digest
 from tests.unit.state.replicated_keys import (
     PREFIX,

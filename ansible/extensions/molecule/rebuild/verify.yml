@@ -22,7 +22,8 @@
           set -e
           systemctl disable --now rocinante@{{ item }} rocinante-backup.timer
           dpkg --purge rocinante
-          rm -rf /etc/rocinante /var/lib/rocinante* /var/backups/rocinante /etc/systemd/system/rocinante*
+          find /var/lib/rocinante/{{ item }} -mindepth 1 -delete
+          rm -rf /etc/rocinante /var/lib/rocinante-backup /var/backups/rocinante /etc/systemd/system/rocinante*
       become: true
       delegate_to: "{{ item }}"
       loop: [dc1a, dc1b, dc1c]

@@ -46,7 +46,7 @@ class DataDirectoryChoice(NamedTuple):
             write_directory_name(self.path, self.path.name)
 
 
-class _NodeDataDirectory(NamedTuple):
+class NodeDataDirectory(NamedTuple):
     path: Path
     identity: NodeIdentity
 
@@ -105,9 +105,7 @@ def choose_restore_target(config: ClusterConfig, node: NodeConfig, base: Path | 
 def find_data_directory(config: ClusterConfig, node: NodeConfig, base: Path) -> Path | None:
     """Returns the directory in `base` that contains this node's data, or None. Raises `DataDirectoryError` if there is
     more than one."""
-    matches = [
-        data.path for data in _scan_node_directories(node, base) if _belongs_to_node(data.identity, config, node)
-    ]
+    matches = [data.path for data in scan_node_directories(node, base) if _belongs_to_node(data.identity, config, node)]
     matches = [path for path in matches if path.name in _last_used_names(config, path, node)]
     if len(matches) > 1:
         raise DataDirectoryError(
@@ -175,7 +173,7 @@ def _read_members(path: Path) -> dict[int, ClusterMember]:
     return {}
 
 
-def _scan_node_directories(node: NodeConfig, base: Path) -> Iterator[_NodeDataDirectory]:
+def scan_node_directories(node: NodeConfig, base: Path) -> Iterator[NodeDataDirectory]:
     """Yields the directories in `base` that belong to a node with this node's address and port, in any cluster."""
     try:
         paths = sorted(path for path in base.iterdir() if path.is_dir())
@@ -187,7 +185,7 @@ def _scan_node_directories(node: NodeConfig, base: Path) -> Iterator[_NodeDataDi
         except DataDirectoryError, StorageError:
             continue  # unreadable, so its owner is unknown
         if identity is not None and identity.node_id == node.id:
-            yield _NodeDataDirectory(path, identity)
+            yield NodeDataDirectory(path, identity)
 
 
 def _move_directory(existing: Path, target: Path, node: NodeConfig) -> Path:
@@ -258,7 +256,7 @@ def _warn_about_unused_data(config: ClusterConfig, node: NodeConfig, target: Pat
     """Logs that a node is starting without data, with a warning for each unused directory that contains data for its
     address."""
     for base in {target.parent, config.storage.data_dir}:
-        for path, identity in _scan_node_directories(node, base):
+        for path, identity in scan_node_directories(node, base):
             if path == target:
                 continue
             is_same_cluster = _belongs_to_node(identity, config, node)
