@@ -58,8 +58,8 @@ def page(chromium: webdriver.Chrome) -> Iterator[DemoPage]:
 
 def test_healthy_deployment_shows_traffic_until_a_request_fails(page: DemoPage) -> None:
     page.node.links.link_views = (DC2_LINK,)
-    put_service(page.node, "mqtt", list_healthy(1))
-    put_service(page.node, "other", list_healthy(2))
+    put_service(page.node, "mqtt", list_healthy(1), readiness=describe_proxy())
+    put_service(page.node, "other", list_healthy(2), readiness=describe_proxy())
     with supply_status(page, HEALTHY):
         page.open()
         wait_texts(page, ".failover-head > :not([hidden])", "Failover", "safe", "every balancer can be taken over")
