@@ -163,7 +163,7 @@ def test_stream_closes_if_token_revoked_during_start(node: LocalNode, serve: Ser
         next(watch_stream)
     grpc_client.close()
     assert parse_rpc_error(caught.value)[:2] == ("UNAVAILABLE", "the access tokens have changed")
-    assert policy_store.lookups == 2
+    assert policy_store.lookups == 3
     assert node.watchers == 0
 
 
