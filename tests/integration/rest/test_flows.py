@@ -209,3 +209,7 @@ def test_oversized_claim_is_not_parsed_beyond_the_limit(rest: RestHarness, monke
     monkeypatch.setattr("rocinante.limits.FLOW_UPDATE_RECORDS_MAX", 2)
     flows = [FULL_FLOW, FULL_FLOW, "not a flow"]
     assert "has more than 2 flows" in rest.error("POST", "/v1/flows?if_absent", 400, json=flows)
+
+
+def test_too_many_flows_are_refused_before_any_is_converted(rest: RestHarness) -> None:
+    assert "65536" in rest.error("POST", "/v1/flows", 400, json=[{}] * 65_537).replace(",", "")
