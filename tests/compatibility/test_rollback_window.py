@@ -222,11 +222,11 @@ def test_upgrade_is_held_until_all_members_can_finalize(tmp_path: Path, previous
 
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_next_upgrade_finalizes_the_previous_one_and_is_held(
-    tmp_path: Path, new: Path, after_new: Path, nodes: int
+    tmp_path: Path, previous: Path, new: Path, after_new: Path, nodes: int
 ) -> None:
     """A single node decides as the newer release. Of three, the leader still runs the older one."""
     with Cluster(tmp_path, nodes=nodes, timers=FAST_TIMERS) as cluster:
-        start_and_upgrade(cluster, None, new, *cluster.nodes)
+        start_and_upgrade(cluster, previous, new, *cluster.nodes)
         cluster.put(1, "key", "value")
         assert list_versions(cluster) == {(HELD, True)}
 
@@ -240,9 +240,10 @@ def test_next_upgrade_finalizes_the_previous_one_and_is_held(
         assert list_versions(cluster) == {(LATEST, False)}
 
 
-def test_restored_cluster_has_all_features(tmp_path: Path, new: Path) -> None:
+def test_restored_cluster_has_all_features(tmp_path: Path, previous: Path, new: Path) -> None:
     backup = tmp_path / "old.snap"
     with Cluster(tmp_path / "cluster", nodes=1, timers=FAST_TIMERS) as cluster:
+        select_version(cluster, 1, previous)
         cluster.start()
         cluster.put(1, "key", "value")
         assert run_cli("snapshot", "save", str(backup), "-c", cluster.endpoint(1)).returncode == 0
