@@ -1,7 +1,7 @@
 ---
-# The last two steps of replacing the CA. This is a part of the rotations, which may skip it with the pattern authority_scope.
+# The last two steps of replacing the CA. This is a part of the rotations, which select it with the pattern authority_scope.
 - name: Switch to the next CA once all clients trust it
-  hosts: [rocinante, "{{ authority_scope }}"]
+  hosts: [rocinante, "{{ authority_scope | default('!all') }}"]
   become: true
   gather_facts: false
   any_errors_fatal: true
@@ -26,7 +26,7 @@
       {{ '&all' if hostvars is defined and hostvars.values() | map(attribute='rotate_needs_restart', default=false) is any else '!all' }}
 
 - name: Finish the rotation
-  hosts: [rocinante, "{{ authority_scope }}"]
+  hosts: [rocinante, "{{ authority_scope | default('!all') }}"]
   become: true
   gather_facts: false
   any_errors_fatal: true

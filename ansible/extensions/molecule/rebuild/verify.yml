@@ -7,7 +7,7 @@
   tasks:
     - name: Identify the agent's process and credentials
       ansible.builtin.shell: &identify
-        cmd: systemctl show --property=MainPID rocinante-ratelimit && cat /etc/rocinante/authority.crt /etc/rocinante/agents.env
+        cmd: echo "$(systemctl show --property=MainPID rocinante-ratelimit)" && cat /etc/rocinante/authority.crt /etc/rocinante/agents.env
       become: true
       delegate_to: dc1d
       register: rebuild_agent
