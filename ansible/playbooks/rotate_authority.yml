@@ -57,8 +57,8 @@
       ansible.builtin.set_fact:
         facts_next_step: "{{ hostvars['localhost'].configure_secrets.next_step }}"
 
-- name: Update the CA file of the agents
-  ansible.builtin.import_playbook: update_agents.yml
-
 - name: Update the CA file of Prometheus
   ansible.builtin.import_playbook: update_prometheus.yml
+
+- name: Update the CA file of the agents
+  ansible.builtin.import_playbook: update_agents.yml

@@ -82,7 +82,14 @@ def run_node(
             envvar="ROCINANTE_LISTEN",
         ),
     ] = "",
-    is_supervised: Annotated[bool, typer.Option("--supervised", hidden=True)] = False,
+    is_supervised: Annotated[
+        bool,
+        option(
+            "--supervised",
+            "Only for `rocinante pod`, which decides when the node may start a new cluster. A member can then vote "
+            "without being listed in every YAML.",
+        ),
+    ] = False,
 ) -> None:
     """Run a cluster node.
 

@@ -40,6 +40,7 @@ def test_new_cluster_requires_tls_and_a_token_and_a_second_run_changes_nothing(s
     assert site.plan(configured="abcd") == result | {
         "writes": [],
         "lines": [],
+        "is_new": False,
         "nodes": site.plan(configured="abcd")["nodes"],
     }
     assert sorted(path.name for path in site.root.iterdir()) == list("abcd")
