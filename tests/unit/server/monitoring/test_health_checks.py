@@ -83,7 +83,7 @@ def test_healthy_cluster_has_no_alerts() -> None:
 
 
 def test_summary_includes_peer_alarm_and_runbook() -> None:
-    report = HealthReport((alert_from_alarm("node2", "the disk is nearly full (3 MiB left)"),))
+    report = HealthReport((alert_from_alarm("node2", Alarm.DISK_FULL.describe(" (3 MiB left)")),))
     summary = summarize_health(peer_reports={2: report})
     assert summary.level is HealthLevel.BAD
     assert summary.text.startswith(
