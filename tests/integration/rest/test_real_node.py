@@ -145,7 +145,7 @@ def test_follower_forwards_writes_and_streams_events(cluster: Cluster) -> None:
             )
             written = http.post("/v1/flows", json=[make_flow_json(), make_flow_json("2001:db8::1")]).json()
             event = next(stream)
-            assert (event.id, len(event.data["flows"])) == (str(written["index"]), 2)
+            assert (event.id.partition("-")[0], len(event.data["flows"])) == (str(written["index"]), 2)
         with http.stream("GET", "/v1/events?types=kv", headers={"Last-Event-ID": before}) as response:
             assert next(parse_events(response.iter_lines())).data["key"] == "via/follower"
         assert len(other.get("/v1/flows").json()["flows"]) == 2
