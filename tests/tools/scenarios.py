@@ -27,14 +27,12 @@ SCENARIOS: Final = {
     "sticky sessions": (
         "integration/agents/affinity/test_proxies.py::test_sessions_survive_loss_of_proxy_agent_backend_and_cluster"
     ),
-    "the proxies' guarantees": "differential/proxies/test_guarantees.py::test_refused_request_stays_refused",
     "HAProxy": "integration/agents/haproxy/test_haproxy.py",
     "IPVS": "integration/agents/ipvs/test_agent.py",
     "rate limits": "integration/agents/ratelimit",
     "the sniffer": "integration/agents/test_sniff_live.py",
     "the web UI": "integration/browser/test_first_view.py",
     "the tutorial": "integration/dev/test_tutorial.py::test_tutorial_commands_print_documented_output[tutorial.md]",
-    "etcd's API": "differential/etcd/test_differential.py",
     "the key-value API": "integration/grpc/test_kv.py",
     "the flow API": "integration/grpc/test_flow.py",
     "the Python clients": "integration/client/test_aio_parity.py",

@@ -20,7 +20,7 @@ from tests.sim.affinity.process import sleep
 from tests.sim.affinity.situations import known, running_fleet, start, stored
 from tests.sim.failover.plan import Disk
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 BOTH_MODES = pytest.mark.parametrize("mirror", [True, False], ids=["mirror", "no mirror"])
 
 

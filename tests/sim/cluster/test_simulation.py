@@ -75,10 +75,12 @@ def test_conditional_flow_writes_match_reference_model() -> None:
     )
 
 
+@pytest.mark.extended
 def test_leases_match_reference_model() -> None:
     assert_seeds_pass(LEASE_SEEDS, "lease calls completed", at_least_once=("leases expired",))
 
 
+@pytest.mark.extended
 def test_cluster_survives_changing_addresses() -> None:
     assert_seeds_pass(
         HOST_NAME_SEEDS,

@@ -11,7 +11,7 @@ from tests.sim.affinity.backends.operators import Operator
 from tests.sim.affinity.backends.plan import Plan, SessionKind
 from tests.sim.affinity.backends.script import USERS, Script
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 
 def test_drain_waits_for_a_crashed_and_a_stopped_agent_until_both_are_excluded() -> None:

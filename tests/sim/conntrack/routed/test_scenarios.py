@@ -22,7 +22,7 @@ from .scripted import BUSY_S, IDLE_S, TWO_GATEWAYS, list_broken, open_flows, sta
 from .traffic import Flow, FlowState
 from .world import Fault, World
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 
 def list_holders(world: World, flow: Flow) -> list[object]:
@@ -363,7 +363,6 @@ def test_operators_cuts_reset_both_idle_ends_and_reach_all_gateways(has_nat: boo
         assert not list_broken(world, spared)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", [Fault.AGENT_STOPPED, Fault.AGENT_KILLED, Fault.AGENT_PAUSED])
 @pytest.mark.parametrize("layout", [Layout.ECMP, Layout.VRRP], ids=["ecmp", "vrrp"])
 def test_absence_of_any_agent_costs_no_idle_connection_behind_a_nat(layout: Layout, kind: Fault) -> None:
@@ -437,7 +436,6 @@ def test_idle_pair_does_not_revive_connections_that_closed_during_a_wan_outage()
         assert not list_holders(world, flow)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("layout", [Layout.SINGLE, Layout.VRRP], ids=["single", "vrrp"])
 @pytest.mark.parametrize("is_withdrawn", [True, False], ids=["BIRD is stopped", "the provider moves the route"])
 def test_flush_just_after_the_route_has_moved_loses_no_idle_flow(layout: Layout, *, is_withdrawn: bool) -> None:
