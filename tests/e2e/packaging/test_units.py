@@ -72,3 +72,10 @@ def test_unit_applies_the_conntrack_sysctls_of_the_manual() -> None:
     assert settings == dict(assignment.findall(read_example("gateway/sysctl.conf")))
     overridable = re.findall(r"--prefix=(\S+)", (UNIT_DIR / "rocinante-conntrack-sysctl.service").read_text())
     assert overridable == list(settings)
+
+
+def test_units_make_the_agents_token_private():
+    assert re.search(r"(?m)^z /etc/rocinante/agents.env +0600 root ", (UNIT_DIR / "rocinante.tmpfiles").read_text())
+    units = [text for path in UNIT_DIR.glob("*.service") if "=-/etc/rocinante/agents.env" in (text := path.read_text())]
+    assert units
+    assert all("systemd-tmpfiles --create --prefix=/etc/rocinante/agents.env" in text for text in units)
