@@ -1,4 +1,4 @@
-"""The archive beside a backup that has what else a rebuild needs: the YAML, the secret and the callers.
+"""A backup's archive of the other files that a rebuild needs: the YAML, the secret and the callers.
 
 It is a tar file that only its owner can read. Its members are named by their roles (`locate_files`), so that a host can
 have them at other paths. playbooks/backup.yml writes the same names. A node's own certificate is not included, because
@@ -96,7 +96,7 @@ def write_archive(backup: Path, files: Files) -> None:
 
 
 def read_archive(backup: Path) -> Files:
-    """Returns the files beside a backup, or none if it has no archive. Raises FailedPrecondition or OSError."""
+    """Returns the files in a backup's archive, or none without one. Raises FailedPrecondition or OSError."""
     if not (path := get_archive_path(backup)).exists():
         return {}
     try:

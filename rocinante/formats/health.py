@@ -123,7 +123,7 @@ DRAINS_BLOCKED: Final = "drains-blocked"
 LAST_BACKEND_DEADLINE: Final = "last-backend-deadline"
 FAILOVER_UNSAFE: Final = "failover-unsafe"
 SERVICE_ALERT_KINDS: Final = frozenset({BACKEND_DOWN, DRAINS_BLOCKED, LAST_BACKEND_DEADLINE, FAILOVER_UNSAFE})
-"""Alerts about the application, which are no concerns of the cluster itself."""
+"""Alerts about the application, which are not listed among those of the cluster itself."""
 SERVICE_SILENT: Final = "service-silent"
 BACKEND_STATE: Final = "backend-state"
 """The kind of event that is recorded when an operator drains, disables or enables a backend."""

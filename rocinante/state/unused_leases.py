@@ -1,4 +1,4 @@
-"""Finds the etcd leases that no key will use again, so that a key's lifetime costs nothing after the key has gone.
+"""Finds the etcd leases that no key will use again, so that a replaced or deleted key leaves no lease.
 
 Each write with a `ttl` has a lease of its own (`formats/ttl_leases.py`). The leader lists those without a key in its
 UPTIME command, which revokes them if they still have none. Nodes find candidates at different times, because they

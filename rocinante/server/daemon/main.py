@@ -106,7 +106,7 @@ class NodeOptions(NamedTuple):
 
 
 def run(config_path: Path, options: NodeOptions) -> int:
-    """Runs a node until it is asked to stop, and returns the exit status. Prints errors to stderr as plain lines."""
+    """Runs a node until a stop is requested, and returns the exit status. Prints errors to stderr as plain lines."""
     status = _run_once(config_path, options)
     if status == _START_AGAIN:
         # The process keeps its ID, so that a supervisor notices nothing.

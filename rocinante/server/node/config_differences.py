@@ -70,7 +70,7 @@ def _describe_callers(own: Grants, other: Grants) -> str:
         ("it lacks", other_names - own_names),
         ("it differs in", changed),
     )
-    return "; ".join(f"{verb} {_list_names(names)}" for verb, names in parts if names)
+    return "; ".join(f"{label} {_list_names(names)}" for label, names in parts if names)
 
 
 def _list_names(names: Iterable[str]) -> str:

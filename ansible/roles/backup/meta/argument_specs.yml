@@ -61,7 +61,7 @@ argument_specs:
   secrets:
     short_description: Gives an empty host the secrets of a backup
     description:
-      - Installs the CA, the node token and the generated callers from the archive beside C(backup_file).
+      - Installs the CA, the node token and the generated callers from the archive next to C(backup_file).
     options: *options
   schedule:
     short_description: Enables scheduled backups on the host, or disables those that this role enabled

@@ -201,7 +201,7 @@ def test_recently_started_leader_catches_up_without_alarm() -> None:
     host.update()
     assert host.proposed_ms - EPOCH_MS == 12_000
     assert host.advance(10_000) == 22_500
-    assert host.advance(190_000) == 219_000, "the 7 s are made up"
+    assert host.advance(190_000) == 219_000, "the offset of 7 s is corrected"
     assert not host.clock.alarm
 
 
