@@ -46,14 +46,16 @@ class BackupDirectory:
                 "free up space or use another disk. No backup was deleted"
             )
 
-    def add_backup(self, file: Path, saved: SavedSnapshot, host_files: Files) -> None:
+    def add_backup(self, file: Path, saved: SavedSnapshot, host_files: Files, *, lacks_secrets: bool) -> None:
         """Verifies a new backup, writes its secrets and records it in the history. If a step fails, deletes the files
         and raises FailedPrecondition or OSError."""
         try:
             _verify_backup(file, saved)
             if host_files:
                 write_archive(file, host_files)
-            record = BackupRecord(str(file), saved.cluster, saved.datacenter, saved.digest, saved.taken_ms)
+            record = BackupRecord(
+                str(file), saved.cluster, saved.datacenter, saved.digest, saved.taken_ms, lacks_secrets
+            )
             self._history.backups.append(record)
             write_history(self._history_file, self._history)
         except FailedPrecondition, OSError:
@@ -62,16 +64,17 @@ class BackupDirectory:
             raise
 
     def prune(self, newest: SavedSnapshot, keep: int) -> list[str]:
-        """Deletes all but the last `keep` complete backups from the same datacenter as `newest`. Returns the deleted
-        paths."""
+        """Deletes all but the last `keep` complete backups from the same datacenter as `newest`, and spares the last
+        one that has its secrets. Returns the deleted paths."""
         records = self._history.for_datacenter(newest.cluster, newest.datacenter)
         local_records = [record for record in records if Path(record.path).parent == self._path]
         complete = [record for record in local_records if _is_backup_complete(record)]
-        deleted = [record.path for record in complete[:-keep]]
+        kept = {*complete[-keep:], *[record for record in complete if not record.lacks_secrets][-1:]}
+        deleted = [record.path for record in complete if record not in kept]
         for path in deleted:
             get_archive_path(Path(path)).unlink(missing_ok=True)
             Path(path).unlink()
-        dropped_records = set(local_records) - set(complete[-keep:])
+        dropped_records = set(local_records) - kept
         self._history.backups = [record for record in self._history.backups if record not in dropped_records]
         write_history(self._history_file, self._history)
         return deleted

@@ -72,8 +72,6 @@ def read_current_files(path: Path, config: ClusterConfig, status: Status) -> Fil
 
     Raises FailedPrecondition if they may be outdated, because a rebuild would then revive a revoked token, and
     ConfigError or OSError if a node could not start with them."""
-    if (config.name, config.datacenter) != (status.cluster, status.datacenter):
-        raise FailedPrecondition(f"{path} describes another cluster")
     local_addresses = local_node_addresses(config)
     local_names = {node.name for node in config.controllers if node.address in local_addresses}
     for alert in status.health_summary.concerns if status.health_summary else ():

@@ -62,6 +62,7 @@ lazy from rocinante.server.node.restore import (
 lazy from rocinante.state.kv.backend import COUNT_ONLY, BackendFactory
 lazy from rocinante.state.machine import StateMachine
 
+_LACKS_SECRETS: Final = "the backup lacks the YAML, the secret and the callers"
 app = typer.Typer(
     cls=ClusterCliGroup,
     help="Save, verify and restore snapshots of the cluster state, and manage periodic backups.",
@@ -225,7 +226,8 @@ def create_backup(
     deletes only files that it wrote, and deletes no old backups after a failure.
 
     On a node's host, it also writes NAME.snap.secrets.tar with the YAML, the secret and the access file, so that the
-    two files can rebuild the cluster. Keep the directory as private as the secret.
+    two files can rebuild the cluster. Keep the directory as private as the secret. If those files may be outdated, it
+    saves only the data, and fails.
 
     JSON output: the fields of `snapshot save`, and `deleted` with the paths of pruned backups."""
     cli_settings = get_settings(ctx)
@@ -235,28 +237,30 @@ def create_backup(
         with cli_settings.connect() as client:
             source = select_backup_source(client, cli_settings)
             status = source.status
-            host_files = _read_cluster_files(cli_settings, client.cluster.status(source.endpoint))
+            host_files, problem = _read_cluster_files(cli_settings, client.cluster.status(source.endpoint))
             file = backups.new_backup_path(status.cluster, status.datacenter)
             with exit_on_sigterm(), SnapshotWriter(file) as writer:
                 state = _download_snapshot(client, source, file, writer, backups.check_free_space)
                 saved = writer.finish(status.cluster, status.datacenter, *state.position, status.lineage)
-        backups.add_backup(file, saved, host_files)
+        backups.add_backup(file, saved, host_files, lacks_secrets=bool(problem))
         deleted = backups.prune(saved, keep)
     counts = _count_snapshot_contents(state)
     lines = [f"saved to {_format_snapshot_summary(file, saved, counts)}", *(f"deleted {path}" for path in deleted)]
     print_result(ctx, {"path": os.fspath(file), **asdict(saved), **counts, "deleted": deleted}, lines)
+    if problem:
+        raise FailedPrecondition(f"{_LACKS_SECRETS}, so it cannot rebuild the cluster: {problem}")
 
 
-def _read_cluster_files(cli_settings: CliSettings, status: Status) -> Files:
-    """Returns this host's YAML and secrets if they are those of the saved cluster. Otherwise prints a warning."""
-    reason = "this host does not have the cluster's YAML"
+def _read_cluster_files(cli_settings: CliSettings, status: Status) -> tuple[Files, str]:
+    """Returns this host's YAML and secrets, or why it cannot. A host without the cluster's YAML has neither."""
     try:
-        if config := credentials.load_node_config(cli_settings.config):
-            return read_current_files(cli_settings.config or credentials.LOCAL_CONFIG_FILE, config, status)
+        config = credentials.load_node_config(cli_settings.config)
+        if config and (config.name, config.datacenter) == (status.cluster, status.datacenter):
+            return read_current_files(cli_settings.config or credentials.LOCAL_CONFIG_FILE, config, status), ""
     except (ConfigError, FailedPrecondition, OSError) as error:
-        reason = str(error)
-    print_error(f"warning: the backup lacks the YAML, the secret and the callers: {reason}")
-    return {}
+        return {}, str(error)
+    print_error(f"warning: {_LACKS_SECRETS}: this host does not have the cluster's YAML")
+    return {}, ""
 
 
 def _default_min_free_bytes(cli_settings: CliSettings) -> int:

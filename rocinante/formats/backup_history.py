@@ -3,7 +3,7 @@
 Retention deletes only files that are listed here, and a node reads its backup metrics from the same file."""
 
 import json
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +23,8 @@ class BackupRecord:
     datacenter: str
     digest: str
     taken_ms: int
+    lacks_secrets: bool = False
+    """Whether a node's host has failed to save its secrets, so that this backup cannot rebuild the cluster."""
 
 
 @dataclass(slots=True)
@@ -42,9 +44,15 @@ def read_history(path: Path) -> BackupHistory:
     and OSError if it cannot be read."""
     try:
         document = json.loads(path.read_bytes())
-        text_fields = [record_field.name for record_field in fields(BackupRecord) if record_field.name != "taken_ms"]
         backups = [
-            BackupRecord(**{name: str(entry[name]) for name in text_fields}, taken_ms=int(entry["taken_ms"]))
+            BackupRecord(
+                path=str(entry["path"]),
+                cluster=str(entry["cluster"]),
+                datacenter=str(entry["datacenter"]),
+                digest=str(entry["digest"]),
+                taken_ms=int(entry["taken_ms"]),
+                lacks_secrets=bool(entry.get("lacks_secrets")),
+            )
             for entry in document["backups"]
         ]
         return BackupHistory(backups, float(document["max_age_s"]))

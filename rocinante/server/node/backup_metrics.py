@@ -22,7 +22,7 @@ def collect_backup_metrics(
         history = read_history(history_path)
     except FailedPrecondition, OSError:
         history = BackupHistory()
-    backups = history.for_datacenter(cluster, datacenter)
+    backups = [record for record in history.for_datacenter(cluster, datacenter) if not record.lacks_secrets]
     return {
         "backup_scheduled": float(os.path.lexists(timer_link)),
         "backup_last_success_timestamp_seconds": backups[-1].taken_ms / 1000 if backups else 0.0,

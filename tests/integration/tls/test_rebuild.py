@@ -6,7 +6,9 @@ import stat
 import pytest
 
 from rocinante.client import Client
+from rocinante.formats.backup_history import read_history
 from rocinante.net.secret import create_secret
+from rocinante.server.node.backup_metrics import collect_backup_metrics
 from tests.integration.node.helpers import install_secret
 from tests.integration.tls.helpers import issue_token, run_command
 from tests.support.cluster import Cluster
@@ -97,16 +99,22 @@ def test_revocation_on_the_host_survives(saved, tmp_path, options):
     assert not (tmp_path / "access.yaml").read_text()
 
 
-def test_invalid_access_file_is_not_saved(saved, tmp_path):
+def test_backup_with_an_invalid_access_file_fails_and_spares_the_last_complete_one(saved, tmp_path):
     cluster = saved[0]
     copy_files(cluster, tmp_path, *FILES)
-    (tmp_path / "access.yaml").write_text("- {name: app, mya: admin}")
+    command = "--config", tmp_path / "cluster.yaml", "snapshot", "backup", tmp_path / "backups", "--keep=1"
     cluster.start()
-    result = run_command("--config", tmp_path / "cluster.yaml", "snapshot", "backup", tmp_path / "backups")
+    assert run_command(*command).returncode == 0
+    (tmp_path / "access.yaml").write_text("- {name: app, mya: admin}")
+    run_command(*command)
+    result = run_command(*command)
     cluster.stop(1)
-    assert result.returncode == 0
+    assert result.returncode == 1
     assert "the backup lacks the YAML, the secret and the callers" in " ".join(result.stderr.split())
-    assert [file.suffix for file in tmp_path.glob("backups/*.snap*")] == [".snap"]
+    assert sorted(file.suffix for file in tmp_path.glob("backups/*.snap*")) == [".snap", ".snap", ".tar"]
+    complete, _ = read_history(history := tmp_path / "backups/history.json").backups
+    metrics = collect_backup_metrics(complete.cluster, complete.datacenter, history_path=history)
+    assert metrics["backup_last_success_timestamp_seconds"] == complete.taken_ms / 1000
 
 
 def test_backup_without_its_secrets_warns(saved, tmp_path):
