@@ -34,7 +34,9 @@ EXAMPLES = """
 """
 RETURN = """
 _raw:
-  description: The C(files) for a node, a C(problem) if there are none, and whether the node C(locks_out) their callers.
+  description: >-
+    The C(files) for a node, a C(problem) if there are none, whether the archive C(exists), and whether the node
+    C(locks_out) their callers.
   type: list
   elements: dict
 """
@@ -51,15 +53,17 @@ def _identify(texts: Mapping[str, str]) -> set[str]:
 class LookupModule(LookupBase):  # type: ignore[misc]
     def run(self, terms: list[str], variables: object = None, **options: Any) -> list[dict[str, Any]]:  # noqa: ARG002
         backup, cluster = terms
+        path = Path(f"{backup}.secrets.tar")
         try:
-            archived, problem = self._read(Path(f"{backup}.secrets.tar")), ""
+            archived, problem = self._read(path), ""
         except (AnsibleError, OSError, tarfile.TarError, UnicodeError) as error:
             archived, problem = {}, f"cannot be read ({error})"
         identity = _identify(archived)
         locks_out = bool(identity) and identity.isdisjoint(_identify(options.get("node_files", archived)))
         # A daily backup cannot read the record. Its agents then keep their tokens until they get new ones.
         record = json.loads(archived.get(files.RECORD, "{}")) | {"cluster": cluster}
-        return [{"files": archived | {files.RECORD: json.dumps(record)}, "problem": problem, "locks_out": locks_out}]
+        installed = archived | {files.RECORD: json.dumps(record)}
+        return [{"files": installed, "problem": problem, "exists": path.exists(), "locks_out": locks_out}]
 
     def _read(self, path: Path) -> dict[str, str]:
         decrypted = self._loader.get_real_file(str(path))

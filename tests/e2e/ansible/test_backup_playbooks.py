@@ -62,6 +62,18 @@ def assert_serves(hosts: LocalHosts, value: bytes, *names: str) -> None:
     ]
 
 
+def test_restore_refuses_damaged_secrets_and_reports_missing_ones(hosts: LocalHosts) -> None:
+    (archive := hosts.root / "dc1.snap.secrets.tar").write_text("damaged")
+    status, output = run_restore(hosts)
+    assert status != 0
+    assert "secrets.tar cannot be read" in output
+    assert_serves(hosts, b"current")
+    archive.unlink()
+    status, output = run_restore(hosts)
+    assert status == 0, output
+    assert "secrets.tar is missing" in output
+
+
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [

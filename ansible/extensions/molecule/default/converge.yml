@@ -30,7 +30,7 @@
         run_prints:
           - >-
             Next: nothing to do Web UI of dc1: https://10.81.1.11:7401/
-            Login token: ssh 10.81.1.11 sudo rocinante secret token CA: ssh 10.81.1.11 sudo rocinante secret ca
+            Login token: ssh 10.81.1.11 sudo rocinante secret token CA for a browser: ssh 10.81.1.11 sudo rocinante secret ca --browser
           - 10.81.1.21:1883 enabled up
           - 10.81.1.22:1883 enabled up
         run_omits: [Write the configuration with plaintext disabled, is open]

@@ -5,9 +5,11 @@
     facts_access: >-
       {{ {'Web UI of ' ~ rocinante_datacenter: configure_url ~ '/'}
          | combine({} if configure_security.is_open else {'Login token': configure_ssh ~ ' secret token'})
-         | combine({} if configure_tls_mode == 'false' else {'CA': configure_ssh ~ ' secret ca'}) }}
+         | combine({} if configure_tls_mode == 'false' else configure_ca) }}
   vars:
     configure_ssh: ssh {{ ansible_host | default(inventory_hostname) }} sudo rocinante
+    configure_ca: >-
+      {{ {'CA for a browser': configure_ssh ~ ' secret ca --browser'} if configure_security.uses_secret else {'CA': configure_ssh ~ ' secret ca'} }}
   when: inventory_hostname == facts_peers | map(attribute='host') | select('in', ansible_play_hosts) | first
 
 - name: Report an open node, or tokens that need a rotation
