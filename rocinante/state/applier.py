@@ -118,6 +118,7 @@ class CommandApplier:
             CommandKind.LINK_DROP: self._make_flow_handler(importing.apply_link_drop),
             CommandKind.FLOW_END_WHERE: self._make_flow_handler(flow_causal_order.apply_flow_end_where),
             CommandKind.FLOW_RELEASE: self._make_flow_handler(flow_decisions.apply_flow_release),
+            CommandKind.FLOW_RELEASE_ANY: self._make_flow_handler(flow_decisions.apply_flow_release_any),
             CommandKind.FLOW_PUT_IF: self._make_flow_handler(apply_flow_put_if),
         }
         self._handlers.update(time_correction.build_clock_handlers(state, self._handlers))
@@ -139,6 +140,7 @@ class CommandApplier:
         state.tables.tombstones.is_monotonic = state.cluster_version.monotonic_tombstones
         state.tables.notes_expiries = state.cluster_version.expiry_notes
         state.tables.always_keeps_tombstones = state.cluster_version.universal_tombstones
+        state.tables.unhides_releases = state.cluster_version.unhidden_releases
         state.tables.neutral_recovery_tables = state.cluster_version.neutral_recovery_tables
         state.replicated_keys.replicates_leases = state.cluster_version.replicates_leases
 

@@ -58,6 +58,7 @@ COMMAND_MIN_VERSIONS: Final[dict[int, int]] = {
     CommandKind.FLOW_END_WHERE: 6,
     CommandKind.FLOW_RELEASE: 7,
     CommandKind.FLOW_PUT_IF: 8,
+    CommandKind.FLOW_RELEASE_ANY: 9,
 }
 """The first cluster version in which each command may be proposed and applied."""
 
@@ -114,6 +115,10 @@ class ClusterVersion(NamedTuple):
     """Whether timestamps also follow the fastest clock that any linked datacenter has reached."""
     lossless_time_steps: bool = False
     """Whether a forward correction of the cluster time moves every deadline, so that no flow expires early."""
+    guess_notes: bool = False
+    """Whether a backdated write survives the releases that precede its decision (`flow_guesses.py`)."""
+    unhidden_releases: bool = False
+    """Whether a release prevents a delayed write even after a later session of the flow has expired."""
 
     def supports(self, kind: CommandKind) -> bool:
         return self.number >= COMMAND_MIN_VERSIONS[kind]
@@ -145,6 +150,8 @@ _VERSION_9: Final = _VERSION_8._replace(
     implied_stick_clears=True,
     relayed_clocks=True,
     lossless_time_steps=True,
+    guess_notes=True,
+    unhidden_releases=True,
 )
 _ALL_VERSIONS: Final = (
     FIRST_CLUSTER_VERSION,

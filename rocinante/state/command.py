@@ -87,6 +87,9 @@ class CommandKind(IntEnum):
     FLOW_PUT_IF = 24
     """Writes a batch of flows, or nothing unless some flows have the expected application data. Body: `precondition |
     FLOW_PUT body` (`flow_preconditions.py`). Requires cluster version 8."""
+    FLOW_RELEASE_ANY = 25
+    """Like FLOW_RELEASE, but a flow without a record gets a tombstone under the given origin. Body: `u8 length |
+    origin | FLOW_RELEASE body`. Requires cluster version 9."""
     SESSION_OPEN = 32
     """Opens the client session named in the command header, unless it is already open. The body is empty."""
     SESSION_CLOSE = 33
@@ -163,6 +166,7 @@ TIMESTAMPED_KINDS: Final = frozenset(
         CommandKind.FLOW_UPDATE,
         CommandKind.FLOW_END_WHERE,
         CommandKind.FLOW_RELEASE,
+        CommandKind.FLOW_RELEASE_ANY,
         CommandKind.FLOW_PUT_IF,
         CommandKind.LINK_TAKE,
         CommandKind.STICK_PUT,

@@ -97,7 +97,7 @@ class UpdateRules:
         """Evaluates the records of a command against `live`, which it updates. `sources` has the deadline source of
         each record."""
         decisions, lifetimes = self.options.decisions, self.options.lifetimes
-        released_ms = find_release_times(self._tables, live) if decisions else {}
+        released_ms = find_release_times(self._tables, self._find_earliest_decisions(records)) if decisions else {}
         applied = bytearray(len(records))
         renewed: dict[bytes, bytes] = {}
         written: dict[bytes, bytes] = {}
@@ -140,6 +140,12 @@ class UpdateRules:
         fields = bytes(applied), renewed, written, is_explicit, live, has_expired, has_held_deadline
         effect: UpdateEffect = new_tuple(UpdateEffect, fields)
         return effect
+
+    def _find_earliest_decisions(self, records: Sequence[tuple[bytes, bytes]]) -> dict[bytes, int]:
+        earliest_ms: dict[bytes, int] = {}
+        for (key, _), times in zip(records, self.options.decisions, strict=True):
+            earliest_ms[key] = min(earliest_ms.get(key, U64_MAX), times.decided_ms)
+        return earliest_ms
 
     def _is_replaceable(self, live: bytes) -> bool:
         if self._if_unassigned and unpack_backend(live) is None:

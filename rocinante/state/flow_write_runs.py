@@ -31,6 +31,7 @@ from rocinante.state.cluster_versions import ClusterVersion
 from rocinante.state.command import CommandKind, encode_outcome
 from rocinante.state.flow_causal_order import order_local_batch
 from rocinante.state.flow_decisions import check_decision_count
+from rocinante.state.flow_guesses import note_guesses
 from rocinante.state.flow_update import decode_flow_update
 from rocinante.state.flow_update_outcomes import BULK_RECORDS_MIN, EvaluatedUpdate, unmap_keys
 from rocinante.state.flow_update_rules import UpdateRules
@@ -244,6 +245,10 @@ class FlowWriteRun:
         self._updates.append((slice(first, first + len(bodies)), update, writes))
         self.record_count += applied.count(1)
         self.outcomes += [b""] * len(bodies)
+        if rules.options.decisions and written and self._version.guess_notes:
+            self._flush()
+            decisions = compress(zip(keys, rules.options.decisions, strict=True), applied)
+            note_guesses(self._tables, command.origin, {key: times.decided_ms for key, times in decisions})
 
     # --- writes
 

@@ -76,6 +76,8 @@ class FlowTables:
         """Value of `ClusterVersion.expiry_notes`."""
         self.always_keeps_tombstones = False
         """Value of `ClusterVersion.universal_tombstones`."""
+        self.unhides_releases = False
+        """Value of `ClusterVersion.unhidden_releases`."""
         self.neutral_recovery_tables = False
         """Value of `ClusterVersion.neutral_recovery_tables`."""
         self.protects_status = False

@@ -29,6 +29,9 @@ TombstoneLogId = tuple[str, int]
 """Identifier of a tombstone log: (origin, key length)."""
 _EXPIRY_NOTES: Final = "@expired"
 """Replaces the origin in the names of the logs that hold expiry notes (`expiries.py`). No datacenter has this name."""
+_GUESS_NOTES: Final = "@guessed"
+"""The same for guess notes (`state/flow_guesses.py`). The key of such a note ends with the timestamp of its record."""
+_NOTES: Final = _EXPIRY_NOTES, _GUESS_NOTES
 _TIMESTAMP_BYTES: Final = 8
 
 
@@ -81,6 +84,13 @@ class _TombstoneLog:
         is_retained = slots["last_piece"] >= self.discarded_chunks
         return positions[is_retained], slots["updated_ms"][is_retained].astype(np.uint64)
 
+    def find_all(self, keys: RawArray) -> RawArray:
+        """Returns all tombstones of these keys. It reads the whole log."""
+        wanted = RowStore(keys.dtype.itemsize, _TIMESTAMP_BYTES, len(keys))  # only its index is used
+        wanted.put(keys, np.zeros(len(keys), wanted.slots.dtype))
+        chunks = (self._parse_records(bytes(chunk.records), keys.dtype.itemsize) for chunk in self.chunks)
+        return np.concatenate([chunk[wanted.find(np.ascontiguousarray(chunk["key"])) >= 0] for chunk in chunks])
+
     def _refresh_index(self, key_bytes: int) -> RowStore:
         if self._index is None or self._index.live > 2 * max(self.count, constants.TOMBSTONES_MIN):
             self._index = RowStore(key_bytes, _INDEX_SLOT_DTYPE.itemsize, limits.FLOW_RECORDS_MAX)
@@ -122,6 +132,12 @@ def _append_timestamps(keys: RawArray, times: RawArray) -> RawArray:
 
 def _create_log(name: TombstoneLogId, since: int) -> _TombstoneLog:
     return _ExpiryNoteLog(since) if name[0] == _EXPIRY_NOTES else _TombstoneLog(since)
+
+
+def get_flow_key_bytes(name: TombstoneLogId) -> int:
+    """Returns the key length of the flows in a log."""
+    origin, key_bytes = name
+    return key_bytes - _TIMESTAMP_BYTES if origin == _GUESS_NOTES else key_bytes
 
 
 class TombstonePage(NamedTuple):
@@ -199,6 +215,29 @@ class Tombstones:
             is_expiry[positions] = True
         return is_expiry
 
+    def add_guesses(
+        self, keys: RawArray, updated_ms: RawArray, decided_ms: U64, entry: CurrentLogEntry, flow_count: int
+    ) -> None:
+        """Adds guess notes for the records with these keys and timestamps. They are retained like tombstones."""
+        self._append(_GUESS_NOTES, _append_timestamps(keys, updated_ms), decided_ms, entry, flow_count)
+
+    def has_guesses(self, key_bytes: int) -> bool:
+        return (_GUESS_NOTES, key_bytes + _TIMESTAMP_BYTES) in self._logs
+
+    def find_guesses(self, keys: RawArray, updated_ms: RawArray) -> U64:
+        """Returns the time in the guess note of each record, or 0. Requires `has_guesses`."""
+        records = _append_timestamps(keys, updated_ms)
+        positions, times_ms = self._logs[_GUESS_NOTES, records.dtype.itemsize].find(records)
+        decided_ms = np.zeros(len(keys), np.uint64)
+        decided_ms[positions] = times_ms
+        return decided_ms
+
+    def find_all(self, origin: str, keys: RawArray) -> tuple[RawArray, U64]:
+        """Returns the keys and timestamps of all tombstones that an origin has for these flows, not only the last of
+        each. It reads the origin's whole log."""
+        records = self._logs[origin, keys.dtype.itemsize].find_all(keys)
+        return np.ascontiguousarray(records["key"]), records["updated_ms"].astype(np.uint64)
+
     def _append(self, origin: str, keys: RawArray, times: RawArray, entry: CurrentLogEntry, flow_count: int) -> None:
         name = origin, keys.dtype.itemsize
         log = self._logs.get(name)
@@ -226,7 +265,7 @@ class Tombstones:
 
     def list_logs(self) -> list[TombstoneLogId]:
         """Returns the logs that have tombstones of flows, in a fixed order."""
-        return sorted(name for name in self._logs if name[0] != _EXPIRY_NOTES)
+        return sorted(name for name in self._logs if name[0] not in _NOTES)
 
     def has_origin(self, origin: str) -> bool:
         return any(name[0] == origin for name in self._logs)
@@ -234,7 +273,7 @@ class Tombstones:
     def get_newest_ms(self, excluded_origin: str) -> int:
         """Returns an upper bound of the tombstone timestamps of all origins except `excluded_origin`, or 0 if there are
         no tombstones."""
-        excluded = excluded_origin, _EXPIRY_NOTES
+        excluded = excluded_origin, *_NOTES
         return max((log.newest_ms for (origin, _), log in self._logs.items() if origin not in excluded), default=0)
 
     def find(self, keys: RawArray, after_ms: int, includes: Callable[[str], bool]) -> list[tuple[str, I64, U64]]:
@@ -245,7 +284,7 @@ class Tombstones:
             if (
                 key_bytes == keys.dtype.itemsize
                 and log.newest_ms > after_ms
-                and origin != _EXPIRY_NOTES
+                and origin not in _NOTES
                 and includes(origin)
             ):
                 positions, times = log.find(keys)

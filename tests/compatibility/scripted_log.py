@@ -113,6 +113,7 @@ class LogScript:
         self._write_flows_of_other_datacenters()
         self._delete_flows()
         self._expire_flows()
+        self._delay_writes()
         self._import_into_full_table()
         self._retire_datacenter()
         self._administer()
@@ -325,6 +326,24 @@ class LogScript:
             self._add(CommandKind.FLOW_EXPIRE, body)
         removals = [_make_flow_removal(kind, 52, self._now_ms) for kind in (links.EXPIRED_KIND, FlowChangeKind.DELETE)]
         self._import("east", b"".join(removals))
+
+    def _delay_writes(self) -> None:
+        """Covers `guess_notes` and `unhidden_releases`."""
+
+        def write(number: int, times: DecisionTimes) -> None:
+            options = FlowUpdateOptions(ExistenceCondition.ABSENT, now_ms=self._now_ms, decisions=[times])
+            put = flows.encode_put(self._local, _make_batch([number], self._now_ms))
+            self._add(CommandKind.FLOW_UPDATE, encode_flow_update(options, put))
+
+        now_ms = self._now_ms
+        write(55, DecisionTimes(now_ms, now_ms - 20))
+        self._import("east", _make_flow_removal(FlowChangeKind.DELETE, 55, now_ms - 10))
+        self._import("east", _make_flow_removal(FlowChangeKind.DELETE, 56, now_ms - 10))
+        removals = [_make_flow_removal(kind, 56, now_ms) for kind in (links.EXPIRED_KIND, FlowChangeKind.DELETE)]
+        self._import("east", b"".join(removals))
+        write(56, DecisionTimes(now_ms - 20, now_ms - 20))
+        release = encode_decisions([DecisionTimes(now_ms, now_ms)]) + flows.encode_delete("", _pack_keys([57]))
+        self._add(CommandKind.FLOW_RELEASE_ANY, flows.encode_origin(self._local) + release)
 
     def _import_into_full_table(self) -> None:
         """Covers `protected_status`."""

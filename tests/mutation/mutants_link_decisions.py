@@ -9,6 +9,7 @@ _DECISIONS: Final = "state/flow_decisions.py"
 _HANDLER: Final = "server/api/handlers/flow_decisions.py"
 _EXPIRIES: Final = "tables/expiries.py"
 _CATCH_UP: Final = "server/datacenter_links/catch_up.py"
+_RELEASE_TESTS: Final = "tests/sim/affinity/test_releases.py"
 _WRITE_TESTS: Final = "tests/integration/links/test_delayed_writes.py"
 _GATE_TESTS: Final = "tests/integration/links/test_readiness.py"
 _EXPIRY_TESTS: Final = "tests/unit/state/test_expiries.py"
@@ -37,7 +38,7 @@ LINK_DECISIONS: Final = (
     rule_mutant(
         "W1",
         "an expiry prevents a write-back",
-        (_DECISIONS, "~tables.tombstones.mask_expiries(keys[positions], ended_ms)", "ended_ms > 0"),
+        (_DECISIONS, "is_release = ~is_expiry", "is_release = ended_ms > 0"),
         test=f"{_WRITE_TESTS}::test_write_back_follows_expiry_of_later_record",
     ),
     rule_mutant(
@@ -105,6 +106,48 @@ LINK_DECISIONS: Final = (
         "a delayed release spares earlier writes elsewhere",
         (_DECISIONS, "np.maximum(stamp_ms,", "np.maximum(newest_ms,"),
         test=f"{_WRITE_TESTS}::test_delayed_release_ends_only_earlier_session",
+    ),
+    rule_mutant(
+        "W1",
+        "the expiry of the next session hides a release",
+        (_DECISIONS, "tables.unhides_releases and may_hide.any()", "False"),
+        test=f"{_RELEASE_TESTS}::test_expiry_of_next_session_hides_no_release",
+    ),
+    rule_mutant(
+        "W1",
+        "an earlier expiry counts as a release",
+        (_DECISIONS, "~tombstones.mask_expiries(earlier, earlier_ms)", "earlier_ms > 0"),
+        test=f"{_RELEASE_TESTS}::test_expiry_of_next_session_hides_no_release",
+    ),
+    rule_mutant(
+        "W3",
+        "an earlier release ends a backdated guess",
+        ("state/flow_guesses.py", "if is_spared.any():", "if False:"),
+        test=f"{_RELEASE_TESTS}::test_backdated_guess_yields_only_to_later_release",
+    ),
+    rule_mutant(
+        "W3",
+        "a backdated guess survives a later release",
+        ("state/flow_guesses.py", "(ended_ms[positions] <= decided_ms)", "(decided_ms > 0)"),
+        test=f"{_RELEASE_TESTS}::test_backdated_guess_yields_only_to_later_release",
+    ),
+    rule_mutant(
+        "W4",
+        "the release of an absent flow leaves no tombstone",
+        (_DECISIONS, "if local_origin:", "if False:"),
+        test=f"{_RELEASE_TESTS}::test_release_of_expired_flow_prevents_write_back",
+    ),
+    rule_mutant(
+        "W4",
+        "a timely release that finds no record is not repeated",
+        ("client/affinity/requests.py", "response.deleted < flow_count", "False"),
+        test=f"{_RELEASE_TESTS}::test_timely_release_of_lost_flow_prevents_write_back",
+    ),
+    rule_mutant(
+        "W5",
+        "a balancer without a mirror keeps a rejected choice",
+        ("client/affinity/table.py", "self._recheck_if_due(assignment, now_s)", "pass"),
+        test=f"{_RELEASE_TESTS}::test_rejected_choice_yields_to_claim_that_found_space",
     ),
     rule_mutant(
         "W5",

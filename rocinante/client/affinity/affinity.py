@@ -245,12 +245,19 @@ class FlowAffinity(ClosingContext):
     def get(self, flow: FlowTuple | str) -> Backend | None:
         """Returns the flow's backend and marks the flow as in use. Never blocks. Returns None if this process does not
         know a backend for the flow yet."""
+        if (backend := self._get_settled(flow)) is not None:
+            return backend
+        assignment = self._get_assignment(pack_flow_key(flow))
+        return None if assignment is None else assignment.backend
+
+    def _get_settled(self, flow: FlowTuple | str) -> Backend | None:
+        """Like `get`, but returns None if a caller that can wait should do so."""
         key = pack_flow_key(flow)
         assignment = self._get_assignment(key)
         now_s = self._now_s()
         if assignment is None or (backend := assignment.backend) is None or now_s >= assignment.check_s:
             assignment = self._touch_flow(key)
-            if assignment is None or (backend := assignment.backend) is None:
+            if assignment is None or (backend := assignment.backend) is None or assignment.is_rechecked:
                 return None
         assignment.last_used_s = now_s
         self._hits += 1
@@ -266,7 +273,7 @@ class FlowAffinity(ClosingContext):
         `choose` runs in the caller, one call at a time, and returns a `Backend`, `"address:port"` or `(address, port)`;
         resolve host names first. Concurrent callers for one flow share one claim, and concurrent claims share one
         request. The returned `Backend` is interchangeable with its string in comparisons, sets and dictionary keys."""
-        return self.get(flow) or self._assign_backend(flow, choose)
+        return self._get_settled(flow) or self._assign_backend(flow, choose)
 
     def _assign_backend(self, flow: FlowTuple | str, choose: BackendChooser) -> Backend:
         """Claims a backend for a flow after a lookup miss. This is the blocking part of `get_or_assign`, which the
@@ -393,7 +400,7 @@ class FlowAffinity(ClosingContext):
         if assignment.backend is None and (started := self._mirror_and_workers) is not None:
             _, workers = started
             workers.write_from_caller(assignment)
-        if (backend := assignment.backend) is not None:
+        if (backend := assignment.backend) is not None and not assignment.is_rechecked:
             return backend
         if (future := self._table.get_write_future(assignment)) is not None:
             try:

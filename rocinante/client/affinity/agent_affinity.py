@@ -87,7 +87,7 @@ class AgentAffinity(FlowAffinity):
             if assignment is None and self._mirror_and_workers and self._table.find_in_mirror(key) is None:
                 return None
             assignment = self._touch_flow(key)
-            if assignment is None or (backend := assignment.backend) is None:
+            if assignment is None or (backend := assignment.backend) is None or assignment.is_rechecked:
                 return None
         assignment.last_used_s = now_s
         self._hits += 1

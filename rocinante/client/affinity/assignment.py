@@ -117,6 +117,10 @@ class FlowAssignment:
     notice: ChangeNotice | None = None
     awaits_space: bool = False
     """Whether the pending write needs a new record, for which the flow table is too full."""
+    rejected_s: float = 0.0
+    """The last time at which a response has shown that."""
+    is_rechecked: bool = False
+    """Whether lookups wait while such a write is repeated, because another process may have claimed the flow."""
     is_used: bool = True
     """False while the flow is held only to be written back from the mirror."""
     saved_use_s: float | None = None

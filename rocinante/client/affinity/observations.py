@@ -1,16 +1,11 @@
 """Pure functions that classify what the cluster has for a flow."""
 
-from typing import Final
-
 from rocinante.client.affinity.assignment import ChangeCause, FlowAssignment
 from rocinante.client.affinity.clock import ClusterTimeEstimate
 from rocinante.client.affinity.events import On
 from rocinante.client.affinity.lifetimes import DEADLINE_TOLERANCE_S
-from rocinante.client.affinity.states import Confirmed, Moving, Releasing, Restoring, State
+from rocinante.client.affinity.states import Confirmed, Moving, Releasing, State
 from rocinante.client.affinity.stored import StoredAssignment
-
-_EXPIRED_RAISE_MS_MAX: Final = 10
-"""A write-back over its own expired record gets a timestamp that is up to 2 ms later each time, without any release."""
 
 
 def classify_record(state: State, stored: StoredAssignment, clock: ClusterTimeEstimate) -> On:
@@ -62,14 +57,6 @@ def is_held(assignment: FlowAssignment, stored: StoredAssignment, now_s: float) 
 def is_ended_by(release: Releasing, stored: StoredAssignment, clock: ClusterTimeEstimate) -> bool:
     """Returns whether a delayed release applies to a record. It spares other backends and later sessions."""
     return (not release.backends or stored.backend in release.backends) and not _is_later(stored, release, clock)
-
-
-def looks_revived(state: State, written: StoredAssignment) -> bool:
-    """Returns whether a write-back may have recreated a flow that was released while this process could not see it.
-    Before cluster version 7, such a write succeeds, with a timestamp that is raised to outrank the tombstone."""
-    is_recreated = isinstance(state, Restoring) and state.follows_loss and state.expected is None
-    is_raised = written.updated_ms > state.known_ms + _EXPIRED_RAISE_MS_MAX
-    return is_recreated and is_raised and written.backend == state.backend and not written.has_other_state
 
 
 def _is_later(stored: StoredAssignment, decision: Moving | Releasing, clock: ClusterTimeEstimate) -> bool:

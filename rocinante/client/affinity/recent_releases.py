@@ -1,6 +1,6 @@
 """Remembers this process's latest releases, in case the cluster loses data before the others have seen them.
 
-A cluster keeps no tombstone of a flow that it has lost. A load balancer that missed the release therefore writes the
+The cluster then loses their tombstones too. A load balancer that missed the release therefore writes the
 flow back, and only the one that released it can delete it again. The table's lock guards this state."""
 
 import math

@@ -19,7 +19,6 @@ from rocinante.client.affinity.observations import (
     classify_record,
     is_held,
     is_outdated,
-    looks_revived,
 )
 from rocinante.client.affinity.requests import BatchResponse, QueuedRelease, QueuedWrite, ReleaseResponse, WriteKind
 from rocinante.client.affinity.response_history import ResponseHistory
@@ -142,7 +141,12 @@ class AssignmentReconciler:
                 self._save_record(sent_assignment.key, None)
                 if (assignment := table.assignments.get(sent_assignment.key)) is None:
                     continue
-                if (release := get_pending_release(assignment.state)) and release.decided_s == sent.decided_s:
+                release = get_pending_release(assignment.state)
+                if release is None or release.decided_s != sent.decided_s:
+                    continue
+                if response.lacks_tombstones and release is assignment.state and release.known_ms:
+                    table.apply(assignment, Event(On.FALLBACK, now_s))  # it is sent again, as a delayed one
+                else:
                     assignment.index = index
                     assignment.confirmed_s = now_s
                     table.apply(assignment, Event(On.RELEASED, now_s))
@@ -171,12 +175,10 @@ class AssignmentReconciler:
                 elif not isinstance(state, BackendWrite):  # the mirror was faster
                     if stored is not None and index > assignment.index:
                         self._complete_write(assignment, self._classify(assignment, stored, now_s), index)
-                elif stored is None and may_create and response.are_decisions_checked and not applied:
+                elif stored is None and may_create and not applied:
                     self._complete_write(assignment, Event(On.REFUSED, now_s), index)
                 elif stored is None:
                     table.wait_for_space(assignment)
-                elif applied and not response.are_decisions_checked and looks_revived(state, stored):
-                    self._complete_write(assignment, Event(On.REVIVED, now_s, stored), index)
                 else:
                     event = self._classify(assignment, stored, now_s)
                     if event.kind is On.OLDER and (applied or stored.backend == kind.expected):
@@ -486,9 +488,8 @@ class AssignmentReconciler:
         index = table.stream_index
         if not isinstance(assignment.state, BackendWrite) or assignment.index > index:
             return
-        stored = table.find_in_mirror(assignment.key)
-        if stored is None or looks_revived(assignment.state, stored):
-            return  # only the response shows whether this process revived the flow
+        if (stored := table.find_in_mirror(assignment.key)) is None:
+            return
         if isinstance(assignment.state, Moving) and stored.backend in assignment.state.failed and table.is_writing:
             return  # it may be this process's own claim, whose response is on its way
         if (event := self._classify(assignment, stored, self._now_s())).kind is not On.OLDER:

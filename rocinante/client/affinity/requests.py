@@ -77,6 +77,8 @@ class ReleaseResponse(NamedTuple):
     history: bytes
     ended: Sequence[StoredAssignment] = ()
     """The records that delayed releases have found. They include this process's writes whose responses were lost."""
+    lacks_tombstones: bool = False
+    """Whether some flows had no record. Only a delayed release leaves a tombstone for those."""
 
 
 class BatchResponse(NamedTuple):
@@ -88,8 +90,6 @@ class BatchResponse(NamedTuple):
     """One byte per flow, which is 1 if it was written."""
     log_index: int
     history: bytes
-    are_decisions_checked: bool = False
-    """Whether the cluster has compared the times of delayed writes, which needs cluster version 7."""
 
     def outcomes(self) -> Iterator[tuple[FlowAssignment, StoredAssignment | None, int]]:
         return zip(self.assignments, self.records, self.applied, strict=True)
@@ -125,21 +125,22 @@ class AffinityRequests:
         request = DeleteFlowsRequest(keys=[assignment.key for assignment, _ in releases], await_links=True)
         return FlowWrite(FLOW_DELETE, request.SerializeToString(), AFFINITY_REQUEST_TIMEOUT_S, self._check_callers_wait)
 
-    def finish_delete(self, write: FlowWrite[DeleteFlowsResponse]) -> ReleaseResponse:
+    def finish_delete(self, write: FlowWrite[DeleteFlowsResponse], flow_count: int) -> ReleaseResponse:
         """Completes a prepared deletion. Raises WriteDelayedError."""
         response = self.stream.finish(write)
-        return ReleaseResponse(response.index, response.history)
+        return ReleaseResponse(response.index, response.history, lacks_tombstones=response.deleted < flow_count)
 
     def delete_delayed(self, releases: Sequence[QueuedRelease]) -> ReleaseResponse:
-        """Deletes the flows that have not been assigned again since their release. They are read first, because no
-        cluster compares their backends, and one before version 7 does not compare times."""
+        """Deletes the flows that have not been assigned again since their release. They are read first, because the
+        cluster does not compare their backends. A record that has expired or was lost is released too, because another
+        process may write it back."""
         found = self.read([assignment for assignment, _ in releases])
         request = DeleteFlowsRequest(await_links=True)
         ended = []
         for (assignment, release), stored in zip(releases, found.records, strict=True):
-            if stored is not None and is_ended_by(release, stored, self._cluster_time):
+            if release.known_ms if stored is None else is_ended_by(release, stored, self._cluster_time):
                 decided_ms = 0 if release.decided_s is None else self._cluster_time.to_cluster_ms(release.decided_s)
-                ended.append(stored)
+                ended += [stored] if stored else []
                 request.keys.append(assignment.key)
                 request.decisions.add(decided_ms=decided_ms, known_ms=release.known_ms)
         if not request.keys:
@@ -173,7 +174,7 @@ class AffinityRequests:
         applied = response.applied
         if response.records and (written := stored[applied.index(1)]) is not None:
             self._cluster_time.observe(written.deadline_ms / 1000 - lifetime_s, prepared_s, self._now_s())
-        return BatchResponse(group, stored, applied, response.index, response.history, response.decisions_checked)
+        return BatchResponse(group, stored, applied, response.index, response.history)
 
     def _encode_delayed(self, writes: Sequence[QueuedWrite], options: bytes) -> bytes:
         request = UpdateFlowsRequest.FromString(options)
@@ -223,7 +224,7 @@ class AffinityRequests:
         return FlowDecision(decided_ms=decided_ms, known_ms=known_ms, guessed=True)
 
     def _get_timestamp_ms(self, state: BackendWrite) -> int:
-        """Returns the timestamp of a delayed write for a cluster that ignores `decisions`."""
+        """Returns the time at which the backend of a delayed write was chosen."""
         if isinstance(state, Restoring):
             return state.known_ms
         return max(self._cluster_time.to_cluster_ms(state.decided_s), state.known_ms + 1)

@@ -153,7 +153,7 @@ class AssignmentTable:
             assert entries.issuperset(self._urgent_assignments.values()), "a removed flow is urgent"
             awaited = {entry for entry in entries if entry.write_future is not None}
             assert awaited == self._awaited_assignments.keys(), "a waiting caller is not registered"
-            assert all(is_awaited(entry.state) for entry in awaited), "a caller waits for a settled flow"
+            assert all(map(_must_wait, awaited)), "a caller waits for a settled flow"
             for entry in entries:
                 assert not isinstance(entry.state, Unknown), "an unknown flow has an entry"
                 assert entry.backend in (None, get_served_backend(entry.state)), "lookups return an outdated backend"
@@ -257,7 +257,7 @@ class AssignmentTable:
             if not self._in_flight and self._queue.sendable_count:
                 self._write_queued.notify()
             self.probe_target = assignment
-            is_waiting = is_awaited(assignment.state) and self.is_current(assignment)
+            is_waiting = _must_wait(assignment) and self.is_current(assignment)
             if self.is_degraded or assignment.awaits_space or not is_waiting:
                 return None
             if assignment.write_future is None:
@@ -549,7 +549,22 @@ class AssignmentTable:
 
     def wait_for_space(self, assignment: FlowAssignment) -> None:
         assignment.awaits_space = True
+        assignment.is_rechecked = False
+        assignment.rejected_s = self._now_s()
+        assignment.check_s = 0.0
         self._wake_waiters(assignment)
+
+    def _recheck_if_due(self, assignment: FlowAssignment, now_s: float) -> None:
+        """Repeats a write that waits for space, because only its response can show another claim without a mirror.
+        That happens on use, so the flows of a flood cost nothing."""
+        if self.has_mirror or self.is_degraded or now_s - assignment.rejected_s < constants.AFFINITY_FULL_RETRY_S:
+            return
+        assignment.awaits_space = False
+        assignment.is_rechecked = True
+        if assignment not in self._in_flight:
+            self._queue.discard(assignment.key)
+            self._queue.add(assignment)
+            self._write_queued.notify()
 
     def _decide(self, assignment: FlowAssignment, event: Event) -> FlowAssignment:
         """Applies a claim, move or release. The new entry `assignment` replaces the flow's current one."""
@@ -571,12 +586,14 @@ class AssignmentTable:
     def _on_state_changed(self, assignment: FlowAssignment, previous: State, now_s: float) -> None:
         state = assignment.state
         lifetimes = self.lifetimes
+        assignment.is_rechecked = False
         if isinstance(state, Confirmed):
             assignment.check_s = assignment.expires_s - lifetimes.check_before_s
             if now_s >= assignment.check_s and lifetimes.is_renewal_owed(assignment, now_s):
                 self.mark_urgent(assignment, now_s)
         else:
-            assignment.check_s = math.inf if self.store is None else now_s + lifetimes.lead_s
+            check_s = math.inf if self.store is None else now_s + lifetimes.lead_s
+            assignment.check_s = 0.0 if assignment.awaits_space else check_s
             if isinstance(state, Recalled):
                 assignment.notice = ChangeNotice(0, ChangeCause.GAP)
             if isinstance(state, (Recalled, Missing)):
@@ -606,7 +623,9 @@ class AssignmentTable:
             assignment.backend = get_served_backend(assignment.state)
         if self._saved_writes is not None:
             self._saved_writes.on_used(assignment, now_s)
-        if now_s >= assignment.check_s:
+        if assignment.awaits_space:
+            self._recheck_if_due(assignment, now_s)
+        elif now_s >= assignment.check_s and not assignment.is_rechecked:
             owed_s = assignment.expires_s - self.lifetimes.ttl_s + 2 * DEADLINE_TOLERANCE_S
             assignment.check_s = owed_s if now_s < owed_s else now_s + self.lifetimes.lead_s
             if isinstance(assignment.state, Confirmed):
@@ -662,6 +681,10 @@ class AssignmentTable:
         if not self._is_maintenance_requested:
             self._is_maintenance_requested = True
             self._maintenance_requested.notify()
+
+
+def _must_wait(assignment: FlowAssignment) -> bool:
+    return assignment.is_rechecked or is_awaited(assignment.state)
 
 
 def iter_batches[T](items: Iterable[T]) -> Iterator[list[T]]:

@@ -337,7 +337,7 @@ class AffinityWorkers:
     def _prepare_releases(self, releases: list[QueuedRelease]) -> _PreparedRequest:
         write = self._requests.prepare_delete(releases)
         return _PreparedRequest(
-            write, lambda: self._reconciler.on_released(releases, self._requests.finish_delete(write))
+            write, lambda: self._reconciler.on_released(releases, self._requests.finish_delete(write, len(releases)))
         )
 
     def _prepare_writes(self, kind: WriteKind, group: list[QueuedWrite]) -> _PreparedRequest:

@@ -108,7 +108,7 @@ class FlowAffinity(AsyncContextWrapper):
     async def get_or_assign(self, flow: FlowTuple | str, choose: affinity.BackendChooser) -> Backend:
         """Returns the flow's backend, and assigns the result of `choose()` to a new flow. A known flow does not suspend
         the task."""
-        if (backend := self._wrapped.get(flow)) is not None:
+        if (backend := self._wrapped._get_settled(flow)) is not None:
             return backend
         return await run_in_greenlet(self._wrapped._assign_backend, flow, choose)
 

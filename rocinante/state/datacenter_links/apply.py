@@ -34,6 +34,7 @@ from rocinante.state.datacenter_links.commands import (
 from rocinante.state.datacenter_links.import_filters import without_excess_flows, without_older_records
 from rocinante.state.events import KvRevisionChanges
 from rocinante.state.flow_causal_order import end_late_records, end_revived_records, find_deleted_flows
+from rocinante.state.flow_guesses import reissue_guesses
 from rocinante.state.replicated_keys.merge import KeyImport, KeyMerger
 from rocinante.state.replicated_keys.writes import ReplicatedKeyFrame, decode_key_frame
 from rocinante.state.replicated_state import ReplicatedState
@@ -409,6 +410,7 @@ def _decode_change(kind: int, content: memoryview, origin: str) -> _ImportedChan
 def _apply_deletions(
     tables: FlowTables, origin: str, deletions: _ImportedDeletions, changes: list[FlowChangeEvent], *, is_causal: bool
 ) -> None:
+    reissue_guesses(tables, deletions.keys, deletions.updated_ms, changes)
     store = tables.get_store(origin, deletions.keys.dtype.itemsize)
     keeps_tombstones = tables.causal_links and tables.entry.change_index is not None
     if keeps_tombstones and (is_unknown := ~contains_keys(tables.get_stores(origin), deletions.keys)).any():

@@ -34,6 +34,7 @@ from rocinante.tables.flow_rows import ROWS_MAX, FlowRowStore, FlowTable
 from rocinante.tables.layout import OVERFLOW, SUPERSEDED
 from rocinante.tables.replication_history import EpochPosition, decode_history, decode_positions
 from rocinante.tables.rows import RowChunk, RowStore
+from rocinante.tables.tombstones import get_flow_key_bytes
 
 _ROW_FLAG_TAGS: Final = (Tag.STALE_FLAGS, Tag.EXPLICIT_DEADLINES)
 _TAGS_AFTER_META: Final = frozenset(tag for tag in Tag if tag > Tag.END) - {*_ROW_FLAG_TAGS, Tag.STICK}
@@ -335,7 +336,7 @@ class _StateBuilder:
     def load_flow_tombstones(self, payload: bytes) -> None:
         origin, offset = decode_origin(payload, 0)
         key_bytes, since, last = encode.TOMBSTONES_LAYOUT.unpack_from(payload, offset)
-        if not self._has_tombstones or not origin or key_bytes not in KEY_LENGTHS:
+        if not self._has_tombstones or not origin or get_flow_key_bytes((origin, key_bytes)) not in KEY_LENGTHS:
             raise SnapshotError(f"snapshot: unexpected or invalid flow tombstones for origin {origin!r}")
         records = payload[offset + encode.TOMBSTONES_LAYOUT.size :]
         self._state.tables.tombstones.load((origin, key_bytes), since, [(last, records)] if last else ())

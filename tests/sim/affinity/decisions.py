@@ -3,7 +3,8 @@
 A decision is a claim, a move or a release. It overrides:
 
 1. the decisions that it *replaces*, such as the assignment that a move has left;
-2. every earlier decision, however late that is written, if it is an assignment that a cluster confirmed at once;
+2. every earlier decision, however late that is written, if a cluster confirmed it at once. A release spares a guess
+   that is used after it, which counts as a new session;
 3. a *guess* (a decision made without the cluster), if it is a confirmed assignment that the guess's site must have had
    before it accepted the guess.
 
@@ -49,14 +50,12 @@ class Decision:
     """Whether a leader without a quorum may have appended it. The site then commits it when it returns."""
     yields_to: list[Decision] = field(default_factory=list)
     """The assignments that override this guess by rule 3."""
-    ended_by: list[Decision] = field(default_factory=list)
-    """The older releases that can end this guess, because a site stored it after a loss of data, without its link."""
+    guessed_until_s: float = -math.inf
+    """The last use of this assignment before it was confirmed. A use after a release starts a new session."""
     has_expired: bool = False
     """Whether the record may have expired at a site, which leaves room for any other assignment."""
     is_undone: bool = False
-    """Whether a loss of data or an expiry may have undone this release."""
-    awaits_repetition: bool = False
-    """Whether this release was made during a repair, so that a write-back undoes it until it is repeated."""
+    """Whether a loss of data may have undone this release."""
     retired_s: float = math.inf
     """When all parties had agreed on another decision. From then on, only an older disk has this one."""
 
@@ -69,20 +68,25 @@ class Decision:
         pending = [self]
         while pending:
             decision = pending.pop()
-            if includes_revived or not (decision.is_undone or decision.awaits_repetition):
+            if includes_revived or not decision.is_undone:
                 pending += [other for other in decision.replaces if other not in replaced]
                 replaced.update(decision.replaces)
         return replaced - {self}
 
     def may_repeat_after(self, claim: Decision) -> bool:
         """Returns whether another load balancer's claim can lose to the record that this release deletes again."""
-        is_revived = self.is_undone or self.awaits_repetition
-        return is_revived and not claim.is_confirmed and claim.balancer is not self.balancer
+        return self.is_undone and not claim.is_confirmed and claim.balancer is not self.balancer
 
     def outranks(self, other: Decision) -> bool:
         """Returns whether this decision overrides another one by rule 2 or 3."""
+        if self.backend is None:
+            return self.is_confirmed_at_once and not self.may_admit(other)
         is_later = self.is_confirmed_at_once and self.decided_s > other.decided_s + CLOCK_ERROR_S
         return is_later or self in other.yields_to
+
+    def may_admit(self, other: Decision) -> bool:
+        """Returns whether a delayed write of another decision can succeed after this release."""
+        return self.is_undone or max(other.decided_s, other.guessed_until_s) + CLOCK_ERROR_S >= self.decided_s
 
     def may_outrank(self, other: Decision) -> bool:
         """Like `outranks`, but also true if the clocks decide the order, or if the other decision is a guess that did
@@ -106,7 +110,12 @@ def select_permitted(candidates: Iterable[Decision], known: list[Decision]) -> l
             if (other.backend and decision.has_expired)
             or not (other in replaced or (other.backend is None and decision.outranks(other)))
         ]
-    if any(other.backend is None for other in permitted):
-        return permitted  # no record may be left to reject a late claim
+    releases = [other for other in permitted if other.backend is None]
     stored = {decision for decision in known if not decision.has_expired}
-    return [other for other in permitted if not any(decision.outranks(other) for decision in stored)]
+    return [
+        other
+        for other in permitted
+        if other.backend is None
+        or any(release.may_admit(other) for release in releases)
+        or not any(decision.outranks(other) for decision in stored)
+    ]

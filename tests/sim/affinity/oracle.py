@@ -22,7 +22,6 @@ from tests.sim.scheduler import SimulationFailure
 
 AGREEMENT_S: Final = 3 * HOP_S
 """Time for a decision to reach the load balancers of another site."""
-REPEATED_RELEASE_S: Final = 2.5
 EXPIRY_MARGIN_S: Final = 0.6
 BOUND_LOOKUPS: Final = "lookups: bound"
 UNCHECKED_LOOKUPS: Final = "lookups: bound, any backend accepted"
@@ -56,9 +55,6 @@ class ClientOracle:
         self._keys = [client_flow(number).key() for number in range(client_count)]
         self._owed_s = dict.fromkeys(range(client_count), -math.inf)
         """Client number → its last lookup, unless a crash may have lost the renewal."""
-        self._is_repairing = False
-        self._unaware_of_loss: set[Balancer] = set()
-        """The load balancers that have started without saved state since the last loss of data."""
 
     # --- what a load balancer may return
 
@@ -80,16 +76,7 @@ class ClientOracle:
     def list_permitted(self, client: ClientState, balancer: Balancer) -> list[Decision]:
         visible = [decision for decision in client.decisions if self._may_know(balancer, decision)]
         known = [decision for decision in visible if self._knows(balancer, decision)]
-        permitted = select_permitted(visible, known)
-        if not (self.connectivity.has_space or balancer.affinity.is_mirroring):
-            # Only the response to a claim shows another claim, and a rejected one is repeated when there is space.
-            held = [decision for decision in visible if self._holds(decision, balancer)]
-            rejected = [each for each in select_permitted(held, held) if each.backend and not each.is_confirmed]
-            permitted += [each for each in rejected if each not in permitted]
-        if not self._fleet.wan.partitioned:
-            releases = {release for guess in permitted for release in guess.ended_by}
-            permitted += [each for each in visible if each in releases and each not in permitted]
-        return permitted
+        return select_permitted(visible, known)
 
     def _is_agreed(self, client: ClientState) -> bool:
         return min(self.connectivity.calm_s, self._scheduler.now - client.changed_s) >= AGREEMENT_S
@@ -122,7 +109,6 @@ class ClientOracle:
     def observe(self) -> None:
         """Notes the current faults and spreads the decisions. Must be called before and after each change."""
         self.connectivity.observe()
-        self._is_repairing &= self.connectivity.calm_s < REPEATED_RELEASE_S
         for client in self.clients:
             self._observe_client(client)
 
@@ -133,10 +119,6 @@ class ClientOracle:
         for site, record in records.items():
             self._observe_record(client, site, record)
         for decision in client.decisions:
-            decision.awaits_repetition &= self._is_repairing
-            is_queued_release = decision.is_queued and decision.backend is None and not decision.is_undone
-            if is_queued_release and any(other.has_expired for other in decision.replaces):
-                self._undo_release(client, decision, "released after the record expired")
             if self.connectivity.may_write(decision.balancer):
                 decision.is_queued = False
             elif decision.is_queued:
@@ -147,8 +129,6 @@ class ClientOracle:
         now_s = self._scheduler.now
         assignments = [decision for decision in client.decisions if decision.backend]
         stored = _match_record(assignments, record)
-        if record and stored and not stored.is_confirmed and self._is_repairing and self._fleet.wan.partitioned:
-            self._note_backdated_guess(client, stored, record)
         for decision in assignments:
             holding = decision.holders.get(site)
             if decision is stored:
@@ -168,24 +148,7 @@ class ClientOracle:
                 if not decision.has_expired:
                     self._note_limit(client, decision, "expired")
                     client.changed_s = now_s
-                    self._hide_releases(client, decision)
                 decision.has_expired = True
-
-    def _note_backdated_guess(self, client: ClientState, guess: Decision, record: SiteRecord) -> None:
-        guess.ended_by = [
-            release
-            for release in client.decisions
-            if release.backend is None and record.updated_s + CLOCK_ERROR_S < release.decided_s < guess.decided_s
-        ]
-        if guess.ended_by:
-            self._note_limit(client, guess, "guess backdated to before an older release")
-
-    def _hide_releases(self, client: ClientState, expired: Decision) -> None:
-        """Accepts that the expiry of a session replaces the tombstone of the release before it."""
-        for release in expired.replaces:
-            is_missed = release in client.decisions and not release.holders.keys() >= set(self._fleet.balancers)
-            if release.backend is None and is_missed and not release.is_undone:
-                self._undo_release(client, release, "tombstone replaced by the expiry of the next session")
 
     def _awaits_renewal(self, client: ClientState, site: ServingSite, until_s: float) -> bool:
         """Returns whether a record that is about to expire must be renewed. Fails if it is too late for that."""
@@ -239,8 +202,6 @@ class ClientOracle:
     # --- faults
 
     def on_balancer_stopped(self, balancer: Balancer, *, is_graceful: bool) -> None:
-        if balancer.state_store is None:
-            self._unaware_of_loss.add(balancer)
         # After a loss of quorum, the remaining node may have the write in its log.
         is_site_down = balancer.site.node_count == 1 and not balancer.site.is_serving
         loses_queue = balancer.state_store is None and (balancer.network.is_cut or is_site_down)
@@ -253,8 +214,6 @@ class ClientOracle:
             if not is_graceful:
                 self._owed_s[client.number] = -math.inf
             for decision in client.decisions:
-                if decision.awaits_repetition and decision.balancer is balancer:
-                    self._undo_release(client, decision, "release not repeated")
                 if balancer.state_store is None:
                     self._remove_holder(client, decision, balancer)
                 elif decision.backend and (holding := decision.holders.get(balancer)):
@@ -264,8 +223,6 @@ class ClientOracle:
 
     def on_data_lost(self, site: ServingSite, saved_s: float | None) -> None:
         """Handles the loss of a site's disk. It will return with the data of `saved_s`, or empty."""
-        self._is_repairing = True
-        self._unaware_of_loss.clear()
         party_count = len(self._fleet.sites) + len(self._fleet.balancers)
         for client in self.clients:
             if saved_s is not None:
@@ -313,9 +270,6 @@ class ClientOracle:
             decision = self._decide(client, Decision(backend, balancer, called_s, releases))
         else:
             decision = self._follow(client, balancer, backend, permitted)
-            for release in client.decisions:
-                if release.awaits_repetition and release.balancer is balancer and decision in release.replaces:
-                    self._undo_release(client, release, "claimed again before the release was repeated")
         if is_agreed:
             self._retire_others(client, decision)
         if self.list_permitted(client, balancer) == [decision]:
@@ -338,13 +292,9 @@ class ClientOracle:
         self._owed_s[client.number] = -math.inf
         self._observe_call(client, called_s)
         assert client.followed is not None
-        release = Decision(None, balancer, called_s, [client.followed], awaits_repetition=self._is_repairing)
-        self._decide(client, release)
-        if release.awaits_repetition and len(self._fleet.sites) == 1:
-            _forget_released(release)  # no tombstone rejects a write-back
-        is_forgotten = len(self._fleet.sites) == 1 and balancer in self._unaware_of_loss
-        if self._is_repairing and is_forgotten and not all(map(self.connectivity.is_connected, self._fleet.balancers)):
-            self._undo_release(client, release, "released by a process that started after the loss")
+        is_timely = client.followed.is_confirmed and self.connectivity.is_connected(balancer)
+        release = self._decide(client, Decision(None, balancer, called_s, [client.followed]))
+        release.is_confirmed_at_once = is_timely
         client.used_s.clear()
 
     def _observe_call(self, client: ClientState, called_s: float) -> None:
@@ -376,6 +326,8 @@ class ClientOracle:
         client.backend = decision.backend
         client.followed = decision
         client.used_s[balancer] = used_s
+        if not decision.is_confirmed:
+            decision.guessed_until_s = self._scheduler.now
         known = decision.holders.get(balancer, Holding(self._scheduler.now, used_s))
         until_s = used_s + self._ttl_s if decision.backend else math.inf
         decision.holders[balancer] = Holding(known.since_s, max(known.until_s, until_s))

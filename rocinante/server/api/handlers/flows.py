@@ -358,6 +358,8 @@ async def delete_authorized(
         stored_keys = state.resolve_stored_flow_keys(by_key)
         body = encode_decisions([by_key[unmap_key(key)] for key in stored_keys])
         body += encode_delete("" if _dates_deletions(ctx.node) else target_origin, stored_keys)
+        if state.cluster_version.supports(CommandKind.FLOW_RELEASE_ANY):
+            return await ctx.propose(CommandKind.FLOW_RELEASE_ANY, encode_origin(target_origin) + body)
         return await ctx.propose(CommandKind.FLOW_RELEASE, body)
     kind, prefix, stored_origin = plan_deletion(ctx.node, origin, target_origin)
     return await ctx.propose(kind, prefix + encode_keys(state.resolve_stored_flow_keys(keys, stored_origin)))

@@ -240,6 +240,10 @@ def _describe_etcd_alarm(body: bytes) -> str:
     return f"alarm {'activate' if activate else 'deactivate'}: {rpc_pb2.AlarmType.Name(alarm)} of member {member:x}"
 
 
+def _describe_flow_release(body: bytes) -> str:
+    return _describe_flow_delete(body[decode_decisions(body, 0)[1] :])
+
+
 def _describe_clock_fenced_command(body: bytes) -> str:
     _, kind, inner = decode_clock_fence(body)
     return _DESCRIBERS[kind](bytes(inner))
@@ -256,7 +260,8 @@ _DESCRIBERS: Final[dict[CommandKind, Callable[[bytes], str]]] = {
     ),
     CommandKind.FLOW_PUT_IF: lambda body: f"conditional {_describe_flow_put(decode_precondition(body)[1])}",
     CommandKind.FLOW_DELETE: _describe_flow_delete,
-    CommandKind.FLOW_RELEASE: lambda body: _describe_flow_delete(body[decode_decisions(body, 0)[1] :]),
+    CommandKind.FLOW_RELEASE: _describe_flow_release,
+    CommandKind.FLOW_RELEASE_ANY: lambda body: _describe_flow_release(body[1 + body[0] :]),
     CommandKind.FLOW_END: lambda body: _describe_flow_delete(body[8:]),
     CommandKind.LINK_EPOCH: lambda body: f"link epoch: {body.hex()}",
     CommandKind.LINK_REWIND: lambda body: f"link rewind: new incarnation {body[:8].hex()}",

@@ -15,7 +15,6 @@ from rocinante.client.affinity.observations import (
     is_ended_by,
     is_held,
     is_outdated,
-    looks_revived,
 )
 from rocinante.client.affinity.states import Confirmed, Missing, Moving, Releasing, Restoring, State
 from rocinante.client.affinity.stored import StoredAssignment
@@ -124,24 +123,6 @@ def test_delayed_release_spares_other_backends_and_later_sessions(
     release: Releasing, stored: StoredAssignment, expected: bool
 ) -> None:
     assert is_ended_by(release, stored, CLOCK) is expected
-
-
-@pytest.mark.parametrize(
-    ("state", "written", "expected"),
-    [
-        (RESTORING, record(OWN, DECIDED_MS), True),
-        (RESTORING, record(OWN, KNOWN_MS + 2), False),
-        (RESTORING, record(OTHER, DECIDED_MS), False),
-        (RESTORING, record(OWN, DECIDED_MS, mark=1), False),
-        (replace(RESTORING, follows_loss=False), record(OWN, DECIDED_MS), False),
-        (replace(RESTORING, expected=OTHER), record(OWN, DECIDED_MS), False),
-        (MOVING, record(OWN, DECIDED_MS), False),
-    ],
-)
-def test_raised_timestamp_shows_that_write_back_revived_flow(
-    state: State, written: StoredAssignment, expected: bool
-) -> None:
-    assert looks_revived(state, written) is expected
 
 
 @pytest.mark.parametrize(

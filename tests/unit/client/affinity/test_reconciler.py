@@ -41,7 +41,7 @@ def apply_response(has_mirror, stream_index, delay_s):
     now_s += delay_s
     table.touch_flow(used.key)
     records = [StoredAssignment(B if claim is lost else A, 1500 * TTL_S, 5, "dc1", claim.key, b"") for claim in claims]
-    response = BatchResponse(claims, records, bytes(claim is not lost for claim in claims), INDEX, b"", True)
+    response = BatchResponse(claims, records, bytes(claim is not lost for claim in claims), INDEX, b"")
     reconciler.on_written(writes, response, KIND, may_create=True)
     table.finish_writes(claims)
     return (
@@ -84,6 +84,6 @@ def test_move_survives_its_own_claim_that_the_mirror_shows_before_the_response()
     mirror[key] = StoredAssignment(A, 1000 * TTL_S, 1500, "dc1", key, b"")
     reconciler.on_changed([(key, mirror[key])], ChangeNotice(INDEX, ChangeCause.UNSPECIFIED))
     reconciler.on_progress(INDEX)
-    reconciler.on_written(writes, BatchResponse([claim], [mirror[key]], b"\1", INDEX, b"", True), KIND, may_create=True)
+    reconciler.on_written(writes, BatchResponse([claim], [mirror[key]], b"\1", INDEX, b""), KIND, may_create=True)
     table.finish_writes([claim])
     assert [(item.state.backend, item.state.known_ms) for item in table.dequeue_writes(0)] == [(B, 1500)]
