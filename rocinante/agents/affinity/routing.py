@@ -47,7 +47,7 @@ from rocinante.agents.affinity.issued_cookies import (
 from rocinante.agents.affinity.logouts import is_accepted_delete
 from rocinante.agents.affinity.service import SessionService
 from rocinante.agents.affinity.stale_files import ProxyFiles
-from rocinante.agents.services.constants import UNSTORED_SESSION_S
+from rocinante.agents.services.constants import CERTAIN_COOKIE_TTLS, UNSTORED_COOKIE_TTLS, UNSTORED_SESSION_S
 from rocinante.backends.policy import gets_new_sessions
 from rocinante.errors import Unavailable
 from rocinante.flows import Backend, FlowTuple, session_flow
@@ -97,7 +97,7 @@ class RequestRouter:
         if config.is_issued:
             held = read_held_cookies(config, header)
             key = next(iter(held.suffixes), b"")
-            backend = self.find_known(key)
+            backend = self.find_known(key) or (self._claim_certain(key) if key else None)
             if backend is None or self._needs_reissue(key, backend) or not held.is_current(key, time.time()):
                 return None
         else:
@@ -109,6 +109,18 @@ class RequestRouter:
     def find_known(self, key: bytes) -> Backend | None:
         """Returns the backend of a key if that takes no waiting."""
         return self.service.find_usable(pack_session_id(self.service.config.name, _shorten(key))) if key else None
+
+    def _claim_certain(self, key: bytes) -> Backend | None:
+        """Returns the backend of a young issued cookie at its first return, and stores the session in the background.
+        docs/internals/affinity.md explains why no other host can choose differently."""
+        service = self.service
+        cookie = RouteCookie.unpack(key)
+        if time.time() >= cookie.issued_s + CERTAIN_COOKIE_TTLS * service.config.ttl_s:
+            return None
+        backend = service.monitor.listings.find_known(listing_flow_by_hash(service.config.name, cookie.listing_hash))
+        if backend is None or not (cookie.was_issued_for(backend) and service.pool.admit_request(backend)):
+            return None
+        return self.find_known(key) if service.store.claim_certain(self._get_flow(key), backend) else None
 
     def route_without_key(self, request: HttpRequest) -> RoutingDecision | None:
         """Like `route`, for a request that evidently has no key. It needs no task, which saves a fifth of its time.
@@ -224,7 +236,7 @@ class RequestRouter:
             return format_new_key(config, request, held, key, time.time())
         # Half of the limit is a margin for the requests in progress, whose responses will carry no route cookie.
         if self._count_first_visits() > constants.FIRST_VISITS_PER_TTL / 2:
-            self.service.pool.await_session(backend, time.monotonic() + config.ttl_s)
+            self.service.pool.await_session(backend, time.monotonic() + self._unstored_lifetime_s)
             value = RouteCookie.issue(config.name, backend).encode()
             return f"{self._learned_route_cookie.decode()}={value}; {choose_attributes(config, request)}"
         if config.is_learned:
@@ -249,7 +261,7 @@ class RequestRouter:
 
     def _await_key(self, key: bytes, backend: Backend) -> None:
         """Makes drains wait for an issued cookie, which is not stored until it returns."""
-        self.service.pool.await_session(backend, time.monotonic() + self.service.config.ttl_s)
+        self.service.pool.await_session(backend, time.monotonic() + self._unstored_lifetime_s)
         self.service.record_first_visit(key.decode(), backend)
 
     async def observe(
@@ -321,7 +333,7 @@ class RequestRouter:
         service = self.service
         if (backend := await self._find_named_backend(cookie)) is None:
             return None
-        if time.time() < cookie.issued_s + service.config.ttl_s or self.fallback.may_have_served(time.monotonic()):
+        if time.time() < cookie.issued_s + self._unstored_lifetime_s or self.fallback.may_have_served(time.monotonic()):
             return backend
         if service.config.is_learned:
             return None
@@ -334,6 +346,10 @@ class RequestRouter:
         service = self.service
         backend = await service.monitor.listings.find(listing_flow_by_hash(service.config.name, cookie.listing_hash))
         return backend if backend is not None and cookie.was_issued_for(backend) else None
+
+    @property
+    def _unstored_lifetime_s(self) -> float:
+        return UNSTORED_COOKIE_TTLS * self.service.config.ttl_s
 
     @property
     def _learned_route_cookie(self) -> bytes:

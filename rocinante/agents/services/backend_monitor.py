@@ -108,7 +108,7 @@ class BackendMonitor:
         }
         pool.restore(members | dict(found.listed), set(map(parse_backend_address, saved.up)), now_s)
         pool.configure(config, found, now_s)
-        wait_s = config.ttl_s if config.is_issued else constants.UNSTORED_SESSION_S
+        wait_s = constants.UNSTORED_COOKIE_TTLS * config.ttl_s if config.is_issued else constants.UNSTORED_SESSION_S
         for backend in map(parse_backend_address, saved.awaited):
             pool.await_session(backend, now_s + wait_s)
 

@@ -46,6 +46,10 @@ RESTART_STATES_WAIT_S: Final = 0.25
 """The same for an agent with saved state, whose requests are waiting, and whose cluster may be down."""
 VERDICT_MARGIN_S: Final = 0.5
 """Time for this host's vote to be stored, by which a request's wait for the other observers is extended."""
+CERTAIN_COOKIE_TTLS: Final = 0.1
+"""The age up to which an issued cookie is served before its session is stored."""
+UNSTORED_COOKIE_TTLS: Final = 1 + CERTAIN_COOKIE_TTLS
+"""The lifetime of an issued cookie without a record. It covers one TTL after each request that was served that way."""
 UNSTORED_SESSION_S: Final = 5.0
 """Time for which a drain waits for a session that a response in progress, or a delayed write, may still store."""
 WITHDRAW_WAIT_S: Final = 0.05

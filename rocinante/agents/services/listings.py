@@ -62,9 +62,13 @@ class ServiceListings:
     def update_index(self) -> None:
         self._known = {self._get_flow(backend): backend for backend in self._pool.records}
 
+    def find_known(self, listing: FlowTuple) -> Backend | None:
+        """Returns the backend of a listing if it is in the pool."""
+        return self._known.get(listing)
+
     async def find(self, listing: FlowTuple) -> Backend | None:
         """Returns the backend of a listing, if any host has published it. Raises Unavailable."""
-        if (backend := self._known.get(listing)) is not None:
+        if (backend := self.find_known(listing)) is not None:
             return backend
         backend = await self._store.find(listing)
         return backend if backend is not None and self._pool.config.allows_guest(backend) else None

@@ -132,6 +132,9 @@ class SessionStore:
     async def claim(self, flow: FlowTuple, choice: Backend) -> Backend:
         return await self.affinity.claim(flow, choice)
 
+    def claim_certain(self, flow: FlowTuple, backend: Backend) -> bool:
+        return self.affinity.claim_certain(flow, backend, constants.MIRROR_AGE_S_MAX)
+
     async def replace(self, flow: FlowTuple, old: Backend, new: Backend) -> Backend:
         return await run_in_greenlet(self.affinity.reassign, flow, old, lambda: new)
 

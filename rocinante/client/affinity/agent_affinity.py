@@ -129,6 +129,12 @@ class AgentAffinity(FlowAffinity):
             return backend
         return await run_in_greenlet(self.get_or_assign, flow, lambda: choice)
 
+    def claim_certain(self, flow: FlowTuple, backend: Backend, mirror_age_s_max: float) -> bool:
+        """Claims a flow in the background, if a live mirror shows that it is new. Every process must choose this
+        backend for the flow, also after a crash that loses the claim. Never blocks."""
+        is_live = self.is_mirroring and not self._table.is_degraded and self.age_s <= mirror_age_s_max
+        return is_live and self._table.claim_certain(flow.key(), flow.reversed, backend)
+
     def read(self, flows: Sequence[FlowTuple]) -> list[StoredAssignment | None]:
         """Reads flows from the cluster without keeping them alive. Raises RocinanteError."""
         request = GetFlowsRequest(packed_keys=b"".join(flow.key() for flow in flows), await_links=True)

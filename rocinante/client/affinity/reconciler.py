@@ -27,6 +27,7 @@ from rocinante.client.affinity.states import (
     Claiming,
     Confirmed,
     Dormant,
+    Guessed,
     Missing,
     Moving,
     Pending,
@@ -217,7 +218,7 @@ class AssignmentReconciler:
     def _is_new_flow(self, assignment: FlowAssignment, sent: BackendWrite, now_s: float) -> bool:
         """Returns whether a claim is unchanged, has no saved write, and is too recent to be owed a renewal."""
         return (
-            type(sent) is Claiming
+            (type(sent) is Claiming or (type(sent) is Guessed and sent.is_certain))
             and assignment.state is sent
             and assignment.saved_use_s is None
             and not assignment.awaits_space

@@ -46,6 +46,9 @@ class Claiming(Claim):
 class Guessed(Claim):
     """The application uses a backend that the cluster has not confirmed."""
 
+    is_certain: bool = False
+    """Whether every process would claim this backend. The write is then sent like that of a waiting caller."""
+
 
 @dataclass(frozen=True, slots=True)
 class Moving:

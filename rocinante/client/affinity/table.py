@@ -32,6 +32,7 @@ from rocinante.client.affinity.state_store import AffinityStateStore
 from rocinante.client.affinity.states import (
     Claiming,
     Confirmed,
+    Guessed,
     Missing,
     Moving,
     Pending,
@@ -224,6 +225,18 @@ class AssignmentTable:
                 self._queue.add(assignment)
                 return assignment
             return self._decide(assignment, Event(On.CLAIM if failed is None else On.MOVE, now_s, None, choice, failed))
+
+    def claim_certain(self, key: bytes, is_reversed: bool, backend: Backend) -> bool:
+        """Queues a claim that lookups return at once, and that is not saved. Returns False if the flow is not new, or
+        the cluster has no space for it."""
+        now_s = self._now_s()
+        assignment = FlowAssignment(key, is_reversed, Guessed(backend, now_s, is_certain=True), now_s)
+        with self.lock:
+            if key in self.assignments or self._queue.awaits_space or self.find_in_mirror(key) is not None:
+                return False
+            self._insert(assignment)
+            self._on_state_changed(assignment, _UNKNOWN, now_s)
+        return True
 
     def release(self, key: bytes) -> FlowAssignment:
         """Queues the deletion of a flow's record. The caller continues as after `assign_backend`."""
@@ -498,7 +511,7 @@ class AssignmentTable:
         self._on_state_changed(assignment, previous, event.now_s)
 
     def confirm_claim(self, assignment: FlowAssignment, state: Confirmed, deadline_ms: int, now_s: float) -> None:
-        """Inlines the step from Claiming by SAME, for a current entry that is in flight and has no saved write."""
+        """Inlines the step from a claim by SAME, for a current entry that is in flight and has no saved write."""
         assignment.state = state
         expires_s = self.cluster_time.to_monotonic_s(deadline_ms)
         if self.mirror_lookup is None and expires_s > now_s + self.lifetimes.full_s:

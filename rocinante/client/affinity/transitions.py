@@ -9,6 +9,7 @@ These are the usual paths:
 
     new flow           Unknown -> Claiming -> Confirmed
     during an outage   Unknown -> Claiming -> Guessed -> Confirmed
+    certain result     Unknown -> Guessed -> Confirmed
     failed backend     Confirmed -> Moving -> Confirmed
     release            Confirmed -> Releasing -> Released -> Unknown
     expiry in use      Confirmed -> Missing -> Restoring -> Confirmed

@@ -30,7 +30,15 @@ from rocinante.client.affinity.requests import (
     WriteDelayedError,
     WriteKind,
 )
-from rocinante.client.affinity.states import BackendWrite, Claiming, Moving, Releasing, get_pending_release, is_awaited
+from rocinante.client.affinity.states import (
+    BackendWrite,
+    Claiming,
+    Guessed,
+    Moving,
+    Releasing,
+    get_pending_release,
+    is_awaited,
+)
 from rocinante.client.affinity.table import iter_batches
 from rocinante.client.blocking_primitives import TaskAwareEvent
 from rocinante.client.flow_write_stream import FlowWrite
@@ -381,8 +389,10 @@ class AffinityWorkers:
         return groups
 
     def _is_delayed(self, state: BackendWrite | Releasing, now_s: float) -> bool:
-        if self._table.is_degraded or not is_awaited(state):
+        if self._table.is_degraded:
             return True
+        if not is_awaited(state):
+            return not (isinstance(state, Guessed) and state.is_certain and now_s - state.decided_s < self._timeout_s)
         # A canceled call, or one whose decision another call has taken over, never reports its timeout.
         return isinstance(state, (Moving, Releasing)) and now_s - (state.decided_s or 0.0) > self._timeout_s
 
