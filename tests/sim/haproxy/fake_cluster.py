@@ -102,6 +102,8 @@ class FakeStickCluster:
     """Table → stamp of its last full clear, which covers all entries that are not newer."""
     written_s: dict[tuple[str, bytes], float] = field(default_factory=dict)
     """Table name and key → time of the last write by an agent."""
+    replaced_s: dict[tuple[str, bytes], float] = field(default_factory=dict)
+    """Table name and key → time at which a write last replaced the entry's data with other data."""
     cleared_s: dict[tuple[str, bytes], float] = field(default_factory=dict)
     """Table name and key → time of the last clear."""
     delivered_clears: dict[tuple[ProcessHost, int, str, bytes], tuple[int, float]] = field(default_factory=dict)
@@ -136,6 +138,8 @@ class FakeStickCluster:
             else:
                 expires_s = now_s + min(ttls_ms.get(key, table_ttl_ms), table_ttl_ms) / 1_000
                 rows[key] = StickRow(data, max(newest + 1, stamp), expires_s, writer)
+                if previous.data not in (None, data):
+                    self.replaced_s[table_source[0].name, key] = now_s
         stored.update(rows)
         for selected in (rows, corrections):
             if selected:
