@@ -24,6 +24,8 @@ SEED ?= $(STARTED)
 KUBERNETES := kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3 coredns
 # conda-forge packages for `make current-proxies`, which the sticky session tests run besides Debian's
 PROXIES := nginx=1.31 caddy=2.11
+# Debian packages for the tests of IPVS in QEMU
+GUEST_PACKAGES := qemu-system-x86 busybox-static gcc libc6-dev kmod ipvsadm keepalived curl nftables iproute2
 # conda-forge package for `make nodejs`, on a host without that release of Node.js
 NODEJS := nodejs=$(file <.node-version)
 # $(call conda,DIRECTORY,PACKAGES)
@@ -211,7 +213,7 @@ gateways: setup-dev ## Test failover between up to five active gateways, through
 		tests/integration/agents/conntrack/test_readiness.py tests/e2e/layer4 $(ARGS)
 
 ipvs: setup-dev ## Test IPVS failover and flowtables on Debian's kernel in QEMU (root; 10 minutes; ARGS="-k reboot")
-	@$(BOOTSTRAP) apt qemu-system-x86 busybox-static gcc libc6-dev kmod ipvsadm keepalived curl nftables iproute2
+	@$(BOOTSTRAP) apt $(GUEST_PACKAGES)
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/e2e/guest tests/integration/agents/ipvs $(ARGS)
 
 operations: setup-dev ## Run random operator actions on real gateways and HAProxy (root; 30 minutes; ARGS="--minutes 5 --only routed")
@@ -223,8 +225,9 @@ logins: setup-dev current-proxies ## Keep the users of real applications logged 
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m pytest -p no:cacheprovider -m extended tests/integration/agents/affinity/test_real_logins.py $(ARGS)
 
-proxy-guarantees: setup-dev current-proxies ## Compare sites with and without Rocinante, in all forms and releases of the proxies
+proxy-guarantees: setup-dev current-proxies ## Compare sites with and without Rocinante, and test the promises behind every balancer (1 hour)
 	@$(BOOTSTRAP) apt-test
+	@[ "$$(id -u)" != 0 ] || $(BOOTSTRAP) apt $(GUEST_PACKAGES)
 	$(PY) -m pytest -p no:cacheprovider -m slow tests/differential/proxies tests/integration/agents/haproxy/test_generated.py $(ARGS)
 
 patroni: setup-dev ## Test PostgreSQL failover with Patroni (root)

@@ -5,7 +5,8 @@ import os
 import signal
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from itertools import count
 from pathlib import Path
 from unittest import mock
@@ -27,7 +28,10 @@ from tests.support.ports import free_port
 KINDS = ("nginx", "caddy", "envoy", "haproxy", "nginx-tcp", "envoy-tcp", "python")
 TTL_S = 8
 CHECK = {"path": "/", "interval": "300ms", "timeout": "20s", "fall": 2}
-PERMISSIONS = {"haproxy": ("sessions: write web", "sticks: write"), "python": ("flows: write",)}
+PERMISSIONS = {
+    "haproxy": ("sessions: write web", "sticks: write"),
+    **dict.fromkeys(("python", "gateway", "director"), ("flows: write",)),
+}
 """Those that the manual names for a balancer, if they are not just `sessions: write web`."""
 _ADDRESSES = (f"127.1.{number // 250}.{number % 250 + 1}" for number in count())
 
@@ -76,6 +80,9 @@ class Balancer:
         with self._environment():
             self.agent.start()
 
+    def kill_agent(self) -> None:
+        self.agent.kill()
+
     def reload(self) -> None:
         """Replaces the agent's process and then the proxy's, as an upgrade does."""
         os.kill(self.agent.process.pid, signal.SIGINT if self.kind == "python" else signal.SIGTERM)
@@ -113,29 +120,46 @@ class User:
             self._cookies[name] = value
         return response.headers.get("X-Served-By", "")
 
+    def leave(self) -> None:
+        """Does nothing, because it keeps no connection open."""
+
 
 class Fleet:
-    def __init__(self, datacenters: Datacenters, site: Site, kind: str) -> None:
+    """Starts the clusters. Its creator adds `apps` and `balancers`, by datacenter."""
+
+    retries_requests = True
+    """Whether a user who meets a dead backend gets another one before the checks have failed."""
+    fails_over = False
+    """The default of a service's `failover`."""
+
+    def __init__(self, datacenters: Datacenters, stack: ExitStack, kind: str, timeout_s: float = TIMEOUT_S) -> None:
         self.datacenters = datacenters
         self.kind = kind
+        self.wait = partial(wait_until, timeout_s=timeout_s, poll_s=0.2)
+        self.apps = {}
+        self.balancers = {}
+        self.tokens = {}
         secret = create_secret()
-        tokens = {}
+        permissions = {
+            "balancer": PERMISSIONS.get(kind, ("sessions: write web",)),
+            "pipeline": ("backends: write web",),
+        }
         for name in datacenters:
             install_secret(datacenters[name], secret)
-            permissions = {"balancer": PERMISSIONS.get(kind, ("sessions: write web",))}
-            permissions["pipeline"] = ("backends: write web",)
-            tokens[name] = {who: issue_token(datacenters[name], who, *may) for who, may in permissions.items()}
+            self.tokens[name] = {who: issue_token(datacenters[name], who, *may) for who, may in permissions.items()}
         datacenters.start()
         datacenters.wait_links()
-        self.apps: dict[str, list[App]] = {name: site.start_apps(2) for name in datacenters}
         self.pipelines: dict[str, Client] = {}
-        self.balancers: dict[str, Balancer] = {}
-        for name, other in ("dc1", "dc2"), ("dc2", "dc1"):
-            endpoints = datacenters[name].endpoints()
-            client = Client(endpoints, token=tokens[name]["pipeline"], timeout_s=TIMEOUT_S)
-            self.pipelines[name] = site.enter_context(client)
-            token = tokens[name]["balancer"]
-            self.balancers[name] = Balancer(site, kind, endpoints, token, self.apps[name], self.apps[other])
+        for name in datacenters:
+            client = Client(datacenters[name].endpoints(), token=self.tokens[name]["pipeline"], timeout_s=TIMEOUT_S)
+            self.pipelines[name] = stack.enter_context(client)
+
+    def add_user(self) -> User:
+        return User()
+
+    def wait_replicated(self, app: App) -> None:
+        """Waits until both datacenters know the users of a backend."""
+        self.wait(lambda: all(self.get_status(app, name).sessions for name in self.datacenters))
 
     def get_status(self, app: App, datacenter: str = "dc2"):
         """By default, queries the datacenter that does not list the backend."""
@@ -148,9 +172,10 @@ class Fleet:
             statuses = [self.get_status(app, name) for name in self.datacenters]
             return all(item and getattr(item, key) == value for item in statuses for key, value in expected.items())
 
-        wait_until(is_reached, lambda: f"{expected}: {self.get_status(app)}", poll_s=0.2)
+        self.wait(is_reached, lambda: f"{expected}: {self.get_status(app)}")
 
     def set_state(self, app: App, state: str) -> None:
+        self.wait(lambda: self.get_status(app), "an agent that has restarted lists its backends again")
         self.pipelines["dc2"].backends.set_state(app.address, state)
 
     def wait_healthy(self) -> None:
@@ -163,5 +188,9 @@ def start_fleet(directory: Path, kind: str) -> Iterator[Fleet]:
     (directory / "site").mkdir()
     with Datacenters(directory, nodes=1) as datacenters, Site(directory / "site") as site:
         fleet = Fleet(datacenters, site, kind)
+        fleet.apps = apps = {name: site.start_apps(2) for name in datacenters}
+        for name, other in ("dc1", "dc2"), ("dc2", "dc1"):
+            token = fleet.tokens[name]["balancer"]
+            fleet.balancers[name] = Balancer(site, kind, datacenters[name].endpoints(), token, apps[name], apps[other])
         fleet.wait_healthy()
         yield fleet

@@ -1,27 +1,54 @@
-"""The promises of backends.md and failover.md, behind each kind of proxy and a Python balancer.
+"""The promises of backends.md and failover.md, behind each kind of balancer.
 
 The clusters are secure, each caller has the manual's permissions, and dc1's balancer is replaced during each fault."""
 
+import subprocess
+import sys
 import time
 
 import pytest
 
 from rocinante.errors import FailedPrecondition
-from tests.differential.proxies.fleet import KINDS, TTL_S, User, start_fleet
+from tests.differential.proxies.fleet import KINDS, TTL_S, start_fleet
+from tests.differential.proxies.packet_fleets import start_directors, start_gateways
+from tests.e2e.guest.machine import TEST_TIMEOUT_S
 from tests.integration.agents.affinity.generated import needs_proxies
 from tests.integration.agents.affinity.layer4 import needs_envoy, needs_stream_js
-from tests.support.polling import wait_until
 from tests.support.tools import requires
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended, needs_proxies, needs_stream_js, needs_envoy, requires("haproxy")]
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 NEW_USERS = 12
 """A balancer that still used one of two backends would miss it once in 4,096 runs."""
+ALL_KINDS = [
+    *(pytest.param(kind, marks=[needs_proxies, needs_stream_js, needs_envoy, requires("haproxy")]) for kind in KINDS),
+    pytest.param("gateway", marks=[pytest.mark.root, requires("bird"), requires("conntrack")]),
+    pytest.param("director", marks=[pytest.mark.root, pytest.mark.timeout(TEST_TIMEOUT_S)]),
+]
 
 
-@pytest.fixture(params=KINDS)
-def fleet(request, tmp_path):
-    with start_fleet(tmp_path, request.param) as fleet:
+def run_cli(*arguments):
+    return subprocess.check_output([sys.executable, "-m", "rocinante", *arguments], text=True)
+
+
+@pytest.fixture(scope="module", params=ALL_KINDS)
+def shared(request, tmp_path_factory):
+    """Provides the kind of balancer, or a fleet that starts too slowly for each test to have its own."""
+    if request.param in KINDS:
+        yield request.param
+        return
+    directory = tmp_path_factory.mktemp(request.param)
+    with start_gateways(directory) if request.param == "gateway" else start_directors(directory, run_cli) as fleet:
         yield fleet
+
+
+@pytest.fixture
+def fleet(shared, tmp_path):
+    if shared in KINDS:
+        with start_fleet(tmp_path, shared) as fleet:
+            yield fleet
+    else:
+        shared.reset()
+        yield shared
 
 
 def log_in(fleet, datacenter="dc1"):
@@ -29,12 +56,14 @@ def log_in(fleet, datacenter="dc1"):
     balancer, users = fleet.balancers[datacenter], {}
 
     def has_all():
-        user = User()
-        users[backend := user.visit(balancer)] = user
+        user = fleet.add_user()
+        backend = user.visit(balancer)
         assert user.visit(balancer) == backend
+        if users.setdefault(backend, user) is not user:
+            user.leave()
         return len(users) == 2
 
-    wait_until(has_all)
+    fleet.wait(has_all, poll_s=0)
     return [users[app.address] for app in fleet.apps[datacenter]]
 
 
@@ -44,17 +73,24 @@ def list_backends(fleet, user):
 
 
 def list_new_backends(fleet):
-    return {User().visit(fleet.balancers["dc1"]) for _ in range(NEW_USERS)}
+    users = [fleet.add_user() for _ in range(NEW_USERS)]
+    backends = {user.visit(fleet.balancers["dc1"]) for user in users}
+    for user in users:
+        user.leave()
+    return backends
 
 
-def wait_replicated(fleet, app):
-    wait_until(lambda: fleet.get_status(app, "dc1").sessions and fleet.get_status(app, "dc2").sessions)
+def assert_last_backend_stays(fleet, last):
+    """Gateways and directors can still use those of the other datacenter."""
+    usable = [last, *fleet.apps["dc2"]] if fleet.fails_over else [last]
+    with pytest.raises(FailedPrecondition):
+        fleet.pipelines["dc2"].backends.change_states([app.address for app in usable], "draining")
 
 
 def test_user_who_changes_datacenters_keeps_the_backend(fleet):
     users = {app: user for name in fleet.apps for app, user in zip(fleet.apps[name], log_in(fleet, name), strict=True)}
     for app in users:
-        wait_replicated(fleet, app)
+        fleet.wait_replicated(app)
     for _ in range(2):
         assert all(list_backends(fleet, user) == {app.address} for app, user in users.items())
         fleet.balancers["dc1"].reload()
@@ -68,16 +104,16 @@ def test_drain_keeps_sessions_starts_none_and_ends_after_the_last_user(fleet):
 
     drained, other = fleet.apps["dc1"]
     user, _ = log_in(fleet)
-    wait_replicated(fleet, drained)
+    fleet.wait_replicated(drained)
     fleet.set_state(drained, "draining")
-    wait_until(lambda: assert_user_stays() or list_new_backends(fleet) == {other.address})
-    with pytest.raises(FailedPrecondition):
-        fleet.set_state(other, "draining")
+    fleet.wait(lambda: assert_user_stays() or list_new_backends(fleet) == {other.address})
+    assert_last_backend_stays(fleet, other)
     assert user.visit(fleet.balancers["dc1"]) == drained.address
     fleet.balancers["dc1"].reload()
     assert list_new_backends(fleet) == {other.address}
     end_s = time.monotonic() + 2.5 * TTL_S  # an idle session would have ended by then
-    wait_until(lambda: assert_user_stays() or time.monotonic() > end_s, poll_s=0.5)
+    fleet.wait(lambda: assert_user_stays() or time.monotonic() > end_s, poll_s=0.5)
+    user.leave()
     fleet.wait_status(drained, safe_to_stop=True)
 
 
@@ -86,8 +122,9 @@ def test_disable_moves_sessions_for_good(fleet):
     user, _ = log_in(fleet)
     fleet.set_state(disabled, "disabled")
     fleet.balancers["dc1"].reload()
-    wait_until(lambda: user.visit(fleet.balancers["dc1"]) == other.address)
-    wait_until(lambda: list_backends(fleet, user) == {other.address})
+    fleet.wait(lambda: user.visit(fleet.balancers["dc1"]) == other.address)
+    fleet.wait_replicated(other)
+    fleet.wait(lambda: list_backends(fleet, user) == {other.address})
     fleet.set_state(disabled, "enabled")
     fleet.wait_status(disabled, gets_new_sessions=True, while_waiting=lambda: list_backends(fleet, user))
     assert list_backends(fleet, user) == {other.address}
@@ -100,15 +137,17 @@ def test_sessions_leave_a_dead_backend_and_do_not_return(fleet):
     dead, other = fleet.apps["dc1"]
     user, bystander = log_in(fleet)
     dead.stop()
+    if not fleet.retries_requests:
+        fleet.wait(lambda: assert_bystander_stays() or user.visit(fleet.balancers["dc1"]))
     assert user.visit(fleet.balancers["dc1"]) == other.address
     fleet.balancers["dc1"].reload()
     assert list_new_backends(fleet) == {other.address}
     fleet.wait_status(dead, health="down", while_waiting=assert_bystander_stays)
     assert user.visit(fleet.balancers["dc1"]) == other.address
-    with pytest.raises(FailedPrecondition):
-        fleet.set_state(other, "draining")
+    assert_last_backend_stays(fleet, other)
     dead.start()
     fleet.wait_status(dead, gets_new_sessions=True, while_waiting=lambda: user.visit(fleet.balancers["dc1"]))
+    fleet.wait_replicated(other)
     assert list_backends(fleet, user) == {other.address}
 
 
@@ -135,8 +174,9 @@ def test_drain_and_failover_status_vouch_for_no_silent_balancer(fleet):
     drained, _ = fleet.apps["dc1"]
     balancer = fleet.balancers["dc1"]
     users = log_in(fleet)
-    wait_until(lambda: get_outcome() == "safe", lambda: str(fleet.pipelines["dc2"].backends.check_failover()))
-    balancer.agent.kill()
+    fleet.wait(lambda: get_outcome() == "safe", lambda: str(fleet.pipelines["dc2"].backends.check_failover()))
+    fleet.wait_replicated(drained)
+    balancer.kill_agent()
     if fleet.kind != "python":
         assert [user.visit(balancer) for user in users] == [app.address for app in fleet.apps["dc1"]]
     fleet.set_state(drained, "draining")
@@ -145,8 +185,9 @@ def test_drain_and_failover_status_vouch_for_no_silent_balancer(fleet):
         assert not fleet.get_status(drained).safe_to_stop
         return get_outcome() == "unknown"
 
-    wait_until(is_unknown, poll_s=0.5)
+    fleet.wait(is_unknown, poll_s=0.5)
     balancer.start_agent()
+    users[0].leave()
     fleet.wait_status(drained, safe_to_stop=True)
 
 

@@ -27,14 +27,18 @@ from typing import Any, Final, NamedTuple
 
 from rocinante.agents.control_client import send_control_request
 from rocinante.agents.errors import AgentError
+from rocinante.net.tokens import TOKEN_ENV_VAR
 from rocinante.tools.netns import gateway
 from rocinante.tools.netns import network as netns
 from rocinante.tools.netns.network import NETNS_DIR, NamespaceHost, NamespaceNetwork, run_command
 from tests.e2e.guest import traffic
+from tests.e2e.guest.users import Users
 from tests.support.doc_examples import read_example
 
 VIP, VIP6, CLIENT, CLIENT6 = "192.0.2.1", "2001:db8:f::1", "192.0.2.2", "2001:db8:f::2"
 OTHER_CLIENTS: Final = [f"192.0.2.{number}" for number in range(100, 116)]
+PROMISE_CLIENTS: Final = "10.101.0.0/16"
+"""The addresses of `Users`."""
 AGENT_USER: Final = "nobody"
 PERSISTENCE_S: Final = 600
 _ROOT: Final = Path(__file__).resolve().parents[3]
@@ -170,8 +174,10 @@ def _render_keepalived_config(name: str, *, swap_servers: bool) -> str:
     return text
 
 
-def _run_cli(namespace: Path, arguments: list[str], log: Path, user: str) -> None:
+def _run_cli(namespace: Path, arguments: list[str], log: Path, user: str, token: str) -> None:
     """Runs the `rocinante` command in a forked process."""
+    if token:
+        os.environ[TOKEN_ENV_VAR] = token
     traffic.enter_namespace(namespace)
     traffic.set_own_host_name(log.parent.name)
     descriptor = os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
@@ -354,9 +360,9 @@ class Lab:
 
     # --- agents
 
-    def _fork_cli(self, name: str, arguments: list[str], log: Path, user: str) -> Any:
+    def _fork_cli(self, name: str, arguments: list[str], log: Path, user: str, token: str = "") -> Any:
         process = self._forks.Process(
-            target=_run_cli, args=(NETNS_DIR / self._hosts[name].namespace, arguments, log, user)
+            target=_run_cli, args=(NETNS_DIR / self._hosts[name].namespace, arguments, log, user, token)
         )
         process.start()
         return process
@@ -369,11 +375,11 @@ class Lab:
         process.join()
         return process.exitcode, log.read_text()
 
-    def start_agent(self, name: str, user: str, *arguments: str) -> None:
+    def start_agent(self, name: str, user: str, *arguments: str, token: str = "") -> None:
         node = f"127.0.0.1:{self._relays[name].getsockname()[1]}"
         options = ["--quiet", "--control", str(_STATE / name / "control")]
         command = ["-c", node, "agent", *arguments, *options]
-        self._agents[name] = self._fork_cli(name, command, _STATE / name / "agent.log", user)
+        self._agents[name] = self._fork_cli(name, command, _STATE / name / "agent.log", user, token)
 
     def start_service(self, name: str) -> None:
         """Runs systemd on a director, with only the packaged unit of the agent and the targets that it requires."""
@@ -399,9 +405,9 @@ class Lab:
             log=directory / "systemd.log",
         )
 
-    def stop_agent(self, name: str) -> int:
+    def stop_agent(self, name: str, *, is_graceful: bool = True) -> int:
         process = self._agents.pop(name)
-        process.terminate()
+        os.kill(process.pid, signal.SIGTERM if is_graceful else signal.SIGKILL)
         process.join()
         return int(process.exitcode)
 
@@ -467,6 +473,30 @@ class Lab:
 
     def open_udp_flows(self, first_port: int, count: int) -> None:
         traffic.send_from_ports(self._client, range(first_port, first_port + count), VIP, DISCARD.port)
+
+    # --- users whose packets pass either of two directors
+
+    def prepare_anycast(self, name: str) -> None:
+        self._hosts[name].run_ip_batch(f"address add {VIP} dev lo", f"route add {PROMISE_CLIENTS} via {CLIENT}")
+
+    def add_users(self, backends: list[str]) -> None:
+        """Adds a host with these backends. Packets pass director1 in both directions, unless their user has moved."""
+
+        def route(user: str, site: int) -> None:
+            self._client.run_ip_batch(f"rule {'add' if site == 2 else 'delete'} from {user} lookup 102")
+            host.run_ip_batch(f"route replace {user} via 10.1.0.1{site}")
+
+        host = self._network.add_host("backends", eth0=("back", *(f"{address}/24" for address in backends)))
+        host.run_ip_batch("route add default via 10.1.0.11")
+        self._client.run_ip_batch(
+            f"route add local {PROMISE_CLIENTS} dev lo",
+            f"route add {VIP} via 192.0.2.11",
+            f"route add {VIP} via 192.0.2.12 table 102",
+        )
+        self._users = Users(self._client, VIP, dict.fromkeys(backends, host), route)
+
+    def call_users(self, method: str, *arguments: object) -> Any:
+        return getattr(self._users, method)(*arguments)
 
     # --- conntrack gateways
 

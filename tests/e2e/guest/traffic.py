@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Final
 
 from rocinante.tools.netns.network import NETNS_DIR, NamespaceHost
@@ -39,11 +40,12 @@ def set_own_host_name(name: str) -> None:
 @contextmanager
 def inside(host: NamespaceHost) -> Iterator[None]:
     """Moves the calling thread into a host. Sockets stay in the host in which they were created."""
-    enter_namespace(NETNS_DIR / host.namespace)
-    try:
-        yield
-    finally:
-        enter_namespace("/proc/1/ns/net")
+    with Path("/proc/thread-self/ns/net").open() as previous:
+        enter_namespace(NETNS_DIR / host.namespace)
+        try:
+            yield
+        finally:
+            os.setns(previous)
 
 
 def open_socket(host: NamespaceHost, protocol: str, address: str) -> socket.socket:
@@ -51,7 +53,7 @@ def open_socket(host: NamespaceHost, protocol: str, address: str) -> socket.sock
         return socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, *PROTOCOLS[protocol])
 
 
-def _start_thread(work: Callable[..., None], *arguments: object) -> None:
+def start_thread(work: Callable[..., None], *arguments: object) -> None:
     def run() -> None:
         with suppress(OSError):
             work(*arguments)
@@ -59,10 +61,10 @@ def _start_thread(work: Callable[..., None], *arguments: object) -> None:
     threading.Thread(target=run, daemon=True).start()
 
 
-def _accept_forever(listener: socket.socket, handle: Callable[[socket.socket], None]) -> None:
+def accept_forever(listener: socket.socket, handle: Callable[[socket.socket], None]) -> None:
     with listener:
         while True:
-            _start_thread(handle, listener.accept()[0])
+            start_thread(handle, listener.accept()[0])
 
 
 def serve_name(host: NamespaceHost, protocol: str, address: str, port: int) -> None:
@@ -81,10 +83,10 @@ def serve_name(host: NamespaceHost, protocol: str, address: str, port: int) -> N
     sock = open_socket(host, protocol, address)
     sock.bind((address, port))
     if protocol == "UDP":
-        _start_thread(answer_datagrams)
+        start_thread(answer_datagrams)
     else:
         sock.listen()
-        _start_thread(_accept_forever, sock, answer_stream)
+        start_thread(accept_forever, sock, answer_stream)
 
 
 def relay_port(host: NamespaceHost, port: int, target: str) -> socket.socket:
@@ -100,13 +102,14 @@ def relay_port(host: NamespaceHost, port: int, target: str) -> socket.socket:
                 sink.shutdown(socket.SHUT_RDWR)
 
     def relay(client: socket.socket) -> None:
-        node = socket.create_connection((target, port))
-        _start_thread(copy, node, client)
-        copy(client, node)
+        with client:
+            node = socket.create_connection((target, port))
+            start_thread(copy, node, client)
+            copy(client, node)
 
     with inside(host):
         listener = socket.create_server(("127.0.0.1", port))
-    _start_thread(_accept_forever, listener, relay)
+    start_thread(accept_forever, listener, relay)
     return listener
 
 

@@ -132,6 +132,9 @@ class RoutedLab(SiteLab):
         self._start_router(self.internet, f"{CLIENT_PREFIX}1", 64500, "".join(sessions))
         for site in (1, 2):
             self._configure_router(site)
+        self.add_nodes()
+
+    def add_nodes(self) -> None:
         addresses = {f"dc{site}": f"10.{site}.2.10" for site in (1, 2)}
         self.nodes = {
             site: Node(self.add_host(name, f"node{site}", address), self.directory, addresses, self._software[site])
