@@ -210,8 +210,9 @@ def _build_member(
     elif state.is_known and not report.problem:
         connections = sum(entry.carried_flows for entry in report.entries.values())
     kind = _KINDS.get(report.kind, report.kind)
+    places = tuple(item.place for item in stored)
     return Member(
-        BalancerStatus(report.host, balancer.datacenter, kind, state, reason, connections, sessions),
+        BalancerStatus(report.host, balancer.datacenter, kind, state, reason, connections, sessions, places),
         (kind, readiness.takeover_group, balancer.datacenter if readiness.is_local else ""),
         {} if state is BalancerState.EVACUATED else report.entries,
         readiness.is_replicated,

@@ -74,6 +74,7 @@ class BalancerStatus:
     reason: Annotated[str, "Why it is neither active nor standby, or else the limit that it is about to reach"] = ""
     connections: Annotated[int | None, "The connections that a gateway or director carries; null if unknown"] = None
     sessions: Annotated[int | None, "The sessions that any other balancer serves; null if unknown"] = None
+    evacuated_as: Annotated[tuple[str, ...], "The places whose stored evacuation covers it"] = ()
 
 
 @dataclass(frozen=True, slots=True)

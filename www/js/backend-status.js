@@ -20,8 +20,11 @@ export class BackendStatusPanel {
     this.summary = "";
     this.pendingRows = null;
     this.isPointerOnButtons = false;
-    /** The user's own change appears at once, also if the dialog has left the pointer on a button. */
-    this.awaitsOwnChange = false;
+    /**
+     * The row that the user has changed, or null. The change appears at once, also if the dialog has left the pointer on
+     * a button, and the page follows the row to its new place.
+     */
+    this.changedRow = null;
     this.movedAt = new WeakMap();
     this.body = h("tbody", {
       onpointerover: (event) => this.trackPointer(event.pointerType !== "touch" && event.target.closest(".end") !== null),
@@ -64,7 +67,7 @@ export class BackendStatusPanel {
   }
 
   render() {
-    const isPaused = this.isPointerOnButtons && !this.awaitsOwnChange;
+    const isPaused = this.isPointerOnButtons && !this.changedRow;
     this.pauseNotice.hidden = !isPaused;
     if (isPaused || !this.pendingRows) return;
     const before = this.locateButtons();
@@ -75,7 +78,8 @@ export class BackendStatusPanel {
     // The button of the new state is hidden, and would drop the focus.
     if (focused?.hidden) focused.parentElement.querySelector("button:not([hidden])").focus({ preventScroll });
     this.pendingRows = null;
-    this.awaitsOwnChange = false;
+    this.changedRow?.scrollIntoView({ block: "nearest" });
+    this.changedRow = null;
     if (!before.size) return;
     for (const [button, top] of this.locateButtons()) {
       if (!before.has(button) || Math.abs(top - before.get(button)) > 1) this.movedAt.set(button, performance.now());
@@ -87,12 +91,13 @@ export class BackendStatusPanel {
   }
 
   async act(event, backend, state) {
+    const row = event.currentTarget.closest("tr");
     const isKeyboard = event.detail === 0; // the focus moves with its row
     if (!isKeyboard && event.timeStamp - (this.movedAt.get(event.currentTarget) ?? -Infinity) < REACTION_MS) {
       toast("The rows have just moved. Check the backend, and click again.", "bad");
     } else if (await changeState(backend, state)) {
       this.pendingRows = null;
-      this.awaitsOwnChange = true;
+      this.changedRow = row;
       this.reload();
     }
   }

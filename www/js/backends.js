@@ -49,15 +49,18 @@ export class BackendsView extends PollingView {
     const { kind } = this;
     const message = byId("backends-empty");
     try {
-      const [result] = await Promise.all([get(`/v1/${kind}`), kind === "backends" && this.status.load()]);
+      const statusLoaded = kind === "backends" && this.status.load();
+      const result = await get(`/v1/${kind}`).finally(() => statusLoaded);
       if (!this.isOpen || kind !== this.kind) return;
       this.show(result);
     } catch (error) {
       if (!this.isOpen || kind !== this.kind) return;
       byId("backends-table").hidden = byId("backends-traffic").hidden = true;
-      for (const id of ["backends-sub", "backends-summary"]) setText(byId(id), "");
+      const status = kind === "backends" && error.status === 403 ? this.status.summary : "";
+      setText(byId("backends-sub"), status);
+      setText(byId("backends-summary"), "");
       message.hidden = false;
-      setText(message, error.message);
+      setText(message, status ? "The traffic of these backends is shown only with the permission “flows: read”." : error.message);
     }
     this.scheduleRefresh(REFRESH_MS);
   }

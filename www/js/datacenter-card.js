@@ -3,7 +3,7 @@
 import { countOf } from "./backend-problems.js";
 import { showLines } from "./backend-row.js";
 import { h, setAttribute, setClass, setText } from "./dom.js";
-import { BALANCER_LEVELS, OUTCOME_LEVELS } from "./failover-model.js";
+import { BALANCER_LEVELS, losesBackends, OUTCOME_LEVELS } from "./failover-model.js";
 import { formatLag, formatNames, formatPercent, formatTally, linkLevel } from "./format.js";
 import { KeyedList } from "./keyed-list.js";
 import { describeLink } from "./link-map.js";
@@ -139,7 +139,7 @@ function createLoss(name) {
     if (!scenarios.length) return;
     const [worst] = scenarios;
     const services = scenarios.filter((scenario) => scenario.outcome === worst.outcome).map(({ service }) => service);
-    const lossy = scenarios.filter((scenario) => scenario.outcome === "safe" && scenario.lost_with_backends !== 0);
+    const lossy = scenarios.filter(losesBackends);
     const isGreen = worst.outcome === "safe" && !lossy.length;
     const scope = ` (${services.length === scenarios.length ? "all services" : formatNames(services)})`;
     setText(text, scenarios.length > 1 && (isGreen || worst.outcome !== "safe") ? scope : isGreen ? `: ${worst.result}` : "");

@@ -135,6 +135,9 @@ export function listRisks(services) {
   }));
 }
 
+/** Whether a scenario is safe only for the users whose backends survive. */
+export const losesBackends = (scenario) => scenario.is_datacenter && scenario.outcome === "safe" && scenario.lost_with_backends !== 0;
+
 export const isRunning = (move) => move.phase !== "finished";
 
 /** Returns the newest verification, or a failed one. It names its `services` if the place has others too. */
@@ -157,8 +160,10 @@ export function indexPlaces(services) {
     const balancers = members.get(name.toLowerCase());
     if (!balancers) return undefined;
     const evacuated = balancers.filter(({ state }) => state === "evacuated");
+    const isCoveredByOthers = ({ evacuated_as: places = [] }) => places.length && !places.some((place) => place.toLowerCase() === name.toLowerCase());
     return {
       name,
+      canReturn: !evacuated.every(isCoveredByOthers),
       hosts: unique(balancers.map(({ host, datacenter }) => `${host} in ${datacenter}`)),
       isEvacuated: evacuated.length === balancers.length,
       evacuationReasons: unique(evacuated.map(({ reason }) => reason)),

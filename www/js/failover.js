@@ -5,7 +5,7 @@ import { STATUS_PATH } from "./backend-dialog.js";
 import { showLines } from "./backend-row.js";
 import { createDatacenterCard } from "./datacenter-card.js";
 import { byId, h, setClass, setText } from "./dom.js";
-import { arrangeDatacenters, indexPlaces, isRunning, listLinkProblems, listRisks, OUTCOME_LEVELS } from "./failover-model.js";
+import { arrangeDatacenters, indexPlaces, isRunning, listLinkProblems, listRisks, losesBackends, OUTCOME_LEVELS } from "./failover-model.js";
 import { RiskTable } from "./failover-risks.js";
 import { formatEventTime } from "./format.js";
 import { KeyedList } from "./keyed-list.js";
@@ -101,8 +101,9 @@ export class FailoverPanel extends PollingView {
     const { data, outdatedReason } = this;
     const outcome = outdatedReason ? "unknown" : data.selected.outcome;
     const lastUpdate = data ? `The picture shows the state at ${formatEventTime(data.failover.now_ms, status.now_ms)}.` : "";
-    setText(byId("failover-outcome"), outdatedReason ? "outdated" : outcome);
-    setClass(byId("failover-outcome"), `role ${OUTCOME_LEVELS[outcome]}`);
+    const isLossy = outcome === "safe" && listServices(data).some(({ scenarios }) => scenarios.some(losesBackends));
+    setText(byId("failover-outcome"), outdatedReason ? "outdated" : isLossy ? "loses backends" : outcome);
+    setClass(byId("failover-outcome"), `role ${isLossy ? "warn" : OUTCOME_LEVELS[outcome]}`);
     setText(byId("failover-summary"), outdatedReason ? `${outdatedReason.replace(/\.$/, "")}. ${lastUpdate}` : data.selected.summary);
     byId("failover-picture").hidden = !data;
     byId("failover-picture").classList.toggle("outdated", Boolean(outdatedReason));
@@ -115,7 +116,7 @@ export class FailoverPanel extends PollingView {
     this.select.parentElement.hidden = failover.services.length < 2;
     this.options.show([{ name: "" }, ...failover.services]);
     this.select.value = service;
-    const services = failover.services.filter(({ name }) => [name, ""].includes(service));
+    const services = listServices({ failover, service });
     const datacenters = arrangeDatacenters(services, backendServices, local, links);
     const loadMax = Math.max(1, ...datacenters.flatMap(({ hosts }) => hosts.map(({ load }) => load.total)));
     setClass(byId("datacenters"), `datacenters${datacenters.length > 1 ? " linked" : ""}`);
@@ -132,6 +133,9 @@ export class FailoverPanel extends PollingView {
     this.risks.show(listRisks(services));
   }
 }
+
+/** Returns the selected service, or all. */
+const listServices = ({ failover, service }) => failover.services.filter(({ name }) => [name, ""].includes(service));
 
 /** Whether the user may not read the backends. */
 const isUnavailable = (error) => error?.status === 403;

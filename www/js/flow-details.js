@@ -113,10 +113,12 @@ async function cutFlow(flow, store) {
 }
 
 async function deleteFlow(path, flow) {
+  const isSession = sessionLabels(flow)?.protocol === "session";
   const deleted = await confirmDialog({
-    title: "Delete this record?",
-    text:
-      "The flow is deleted here and in all linked datacenters, so a load balancer that takes it over will not know its backend. An agent that still tracks the flow will write it again.",
+    title: isSession ? "Delete this session?" : "Delete this record?",
+    text: isSession
+      ? "The session is deleted here and in all linked datacenters. Its next request may go to another backend, which would log the user out."
+      : "The flow is deleted here and in all linked datacenters, so a load balancer that takes it over will not know its backend. An agent that still tracks the flow will write it again.",
     fields: [h("p", { class: "key-title mono" }, describeFlow(flow))],
     confirmLabel: "Delete",
     danger: true,

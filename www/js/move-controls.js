@@ -21,7 +21,7 @@ export function createMoveControls(name) {
     if (!place) return;
     begin = (action) => moves.begin(place, action);
     for (const button of buttons) {
-      button.hidden = button.value === "return" ? !place.evacuationReasons.length : place.isEvacuated;
+      button.hidden = button.value === "return" ? !place.canReturn : place.isEvacuated;
       setEnabled(button, !moves.isRunning, "failover");
     }
     const move = place.verification;

@@ -5,7 +5,7 @@ import { countOf } from "./backend-problems.js";
 import { backendName } from "./flow-row.js";
 import { formatNames } from "./format.js";
 import { viewUrl } from "./router.js";
-import { isServiceName, parseSessionHash, serviceAddress, sessionAddress, sessionLabels, sessionUrl } from "./session-flow.js";
+import { isServiceName, parseSessionHash, parseSessionsLabel, serviceAddress, sessionAddress, sessionLabels, sessionUrl } from "./session-flow.js";
 
 const QUERY = "?skip_sessions=true&consistency=stale";
 const MATCHES_MAX = 10;
@@ -15,7 +15,8 @@ const ADDRESSES_PER_REQUEST = 50;
 /** Requests what the other functions search, as promises: the `failover` status of the services, and all their `names`. */
 export function loadServices() {
   const failover = get(`/v1/failover/status${QUERY}`).then(({ services }) => services);
-  const lists = [failover, get(STATUS_PATH + QUERY).then(({ services }) => services), get("/v1/agents/summary").then(({ groups }) => groups)];
+  const stored = get("/v1/services").then(({ carriers }) => carriers.map(({ name }) => ({ name: parseSessionsLabel(name) })));
+  const lists = [failover, stored, get(STATUS_PATH + QUERY).then(({ services }) => services), get("/v1/agents/summary").then(({ groups }) => groups)];
   const names = Promise.allSettled(lists).then((results) =>
     [...new Set(results.flatMap(({ value = [] }) => value.map(({ name }) => name)))].filter(isServiceName)
   );

@@ -6,6 +6,7 @@ import { matchesLimitKey } from "./limits.js";
 import { nodeUrl } from "./node-urls.js";
 import { viewUrl } from "./router.js";
 import { loadServices, searchBalancers, searchServices, searchSessions } from "./search-services.js";
+import { describeFlow } from "./session-flow.js";
 import { isUserTable, stickTablePath } from "./sticks.js";
 
 const PARTIAL_MATCHES_MAX = 10;
@@ -13,6 +14,7 @@ const PARTIAL_MATCHES_MAX = 10;
 const SECRET_LENGTH_MIN = 16;
 const ENDPOINT = /^\[?([\da-f.:]+?)\]?:(\d+)$/i;
 const FLOW = /^(?:(tcp|udp|sctp)\s+)?(\S+)\s*(?:-?>|→|\s)\s*(\S+)$/i;
+const FLOW_ID = /^([\da-f]{32}|[\da-f]{80})$/i;
 const NETWORK = /^([\da-f.:]+)\/\d+$/i;
 const flowCount = (count) => `${formatCount(count)} ${count === 1 ? "flow" : "flows"}`;
 
@@ -55,10 +57,11 @@ function parseEndpoint(text) {
   return host && isAddress(host) ? { address: host, port } : null;
 }
 
+/** Returns text that is equal for all spellings of an endpoint. */
+const toCanonical = ({ address, port }) => `${address.includes(":") ? new URL(`http://[${address}]`).hostname : address} ${Number(port)}`;
+
 /** Returns the flow filters that the text could represent, as [label, filter] pairs. */
 function flowFilters(text, { status, links }) {
-  const [, protocol = "", source = "", destination = ""] = FLOW.exec(text) ?? [];
-  if (parseEndpoint(source) && parseEndpoint(destination)) return [[`Flows of ${source}`, { ...parseEndpoint(source), protocol: protocol.toLowerCase() }]];
   const filters = [[`Backend ${text}`, { backend: text }]];
   if (isAddress(NETWORK.exec(text)?.[1] ?? text)) filters.push([`Flows from or to ${text}`, { address: text }]);
   else if (parseEndpoint(text)) filters.push([`Flows from or to ${text}`, parseEndpoint(text)]);
@@ -67,7 +70,32 @@ function flowFilters(text, { status, links }) {
   return filters;
 }
 
+const toFlowMatch = (flow, filter = {}) => ({
+  label: `Flow ${describeFlow(flow)}`,
+  detail: `of ${flow.origin}`,
+  url: viewUrl("flows", { ...filter, flow: flow.id, of: flow.origin }),
+});
+
+async function searchFlowId(id) {
+  const flow = await get(`/v1/flows/${id}?consistency=stale`).catch((error) => (error.status === 404 ? null : Promise.reject(error)));
+  return flow ? [toFlowMatch(flow)] : [];
+}
+
+/** Finds the flows between two endpoints. A service has too many flows for one page, so either end is tried. */
+async function searchEndpoints(protocol, first, second) {
+  for (const [near, far] of [[first, second], [second, first]]) {
+    const filter = { ...near, protocol: protocol.toLowerCase() };
+    const { flows } = await get(`/v1/flows${queryString({ ...filter, consistency: "stale" })}`);
+    const found = flows.filter((flow) => [flow.source, flow.destination].map(toCanonical).includes(toCanonical(far)));
+    if (found.length) return found.map((flow) => toFlowMatch(flow, filter));
+  }
+  return [];
+}
+
 function searchFlows(text, store) {
+  const [, protocol = "", source = "", destination = ""] = FLOW.exec(text) ?? [];
+  if (parseEndpoint(source) && parseEndpoint(destination)) return [searchEndpoints(protocol, parseEndpoint(source), parseEndpoint(destination))];
+  if (FLOW_ID.test(text)) return [searchFlowId(text.toLowerCase())];
   return flowFilters(text, store).map(async ([label, filter]) => {
     const { flows: count } = await get(`/v1/flows/count${queryString({ ...filter, consistency: "stale" })}`);
     return count ? [{ label, detail: flowCount(count), url: viewUrl("flows", filter) }] : [];

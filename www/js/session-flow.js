@@ -52,10 +52,13 @@ export function sessionUrl(service, key) {
   return viewUrl("flows", { address: serviceAddress(service), flow: key && `fde706fd${packService(service)}ff${hashKey(service, key)}00000000` });
 }
 
+/** Returns "web" for "sessions of web", and "" for other text. */
+export const parseSessionsLabel = (text) => (text.startsWith(FILTER_PREFIX) ? text.slice(FILTER_PREFIX.length) : "");
+
 /** Converts "sessions of web" to the address filter of that service. Other text is returned unchanged. */
 export function parseAddressFilter(text) {
-  const service = text.slice(FILTER_PREFIX.length);
-  return text.startsWith(FILTER_PREFIX) && (SERVICE.test(service) || STORED_NAME.test(service)) ? serviceAddress(service) : text;
+  const service = parseSessionsLabel(text);
+  return (SERVICE.test(service) || STORED_NAME.test(service)) ? serviceAddress(service) : text;
 }
 
 /** The inverse of `parseAddressFilter`. */

@@ -58,6 +58,9 @@ export class Timeline {
       const remote = link.datacenter;
       const linkIncidents = (isOutbound) =>
         incidentsWhere(({ kind, subject }) => subject === remote && kind.startsWith("link-") && kind.startsWith("link-out-") === isOutbound);
+      // An outage of both directions has only the inbound alert. Once it has ended, no record shows whether it was one.
+      const outages = linkIncidents(false).filter(({ kind, to_ms: to }) => kind === "link-down" && (to || link.outState === link.state))
+        .map((incident) => (incident.to_ms ? { ...incident, level: "unknown" } : incident));
       bands.push({
         name: `${remote} → ${status.datacenter}`,
         value: link.state === "live" ? `${formatLag(link.lagMs)} behind` : link.state,
@@ -66,7 +69,7 @@ export class Timeline {
       bands.push({
         name: `${status.datacenter} → ${remote}`,
         value: link.outState === "live" ? `${formatLag(link.outLagMs)} behind` : link.outState,
-        incidents: linkIncidents(true),
+        incidents: [...linkIncidents(true), ...outages],
       });
     }
     if (fleet.groups.length) {

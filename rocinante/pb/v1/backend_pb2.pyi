@@ -97,7 +97,7 @@ class ServiceFailover(_message.Message):
     def __init__(self, name: _Optional[str] = ..., outcome: _Optional[str] = ..., balancers: _Optional[_Iterable[_Union[BalancerStatus, _Mapping]]] = ..., scenarios: _Optional[_Iterable[_Union[FailoverScenario, _Mapping]]] = ..., link_problems: _Optional[_Iterable[str]] = ..., verifications: _Optional[_Iterable[_Union[TrafficMove, _Mapping]]] = ...) -> None: ...
 
 class BalancerStatus(_message.Message):
-    __slots__ = ("host", "datacenter", "kind", "state", "reason", "connections", "sessions")
+    __slots__ = ("host", "datacenter", "kind", "state", "reason", "connections", "sessions", "evacuated_as")
     HOST_FIELD_NUMBER: _ClassVar[int]
     DATACENTER_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
@@ -105,6 +105,7 @@ class BalancerStatus(_message.Message):
     REASON_FIELD_NUMBER: _ClassVar[int]
     CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
     SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    EVACUATED_AS_FIELD_NUMBER: _ClassVar[int]
     host: str
     datacenter: str
     kind: str
@@ -112,7 +113,8 @@ class BalancerStatus(_message.Message):
     reason: str
     connections: int
     sessions: int
-    def __init__(self, host: _Optional[str] = ..., datacenter: _Optional[str] = ..., kind: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., connections: _Optional[int] = ..., sessions: _Optional[int] = ...) -> None: ...
+    evacuated_as: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, host: _Optional[str] = ..., datacenter: _Optional[str] = ..., kind: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., connections: _Optional[int] = ..., sessions: _Optional[int] = ..., evacuated_as: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class FailoverScenario(_message.Message):
     __slots__ = ("place", "datacenter", "is_datacenter", "outcome", "result", "taken_over_by", "successors", "kept", "lost", "lost_with_backends", "untested")

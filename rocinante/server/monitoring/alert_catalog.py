@@ -23,6 +23,7 @@ from rocinante.formats.health import (
 )
 from rocinante.identity import format_endpoint
 from rocinante.server.interfaces import NodeStatus, PeerRejection
+from rocinante.server.monitoring import constants
 
 MEMBER_SILENT: Final = "member-silent"
 STARTING: Final = "starting"
@@ -30,6 +31,11 @@ NO_LEADER: Final = "no-leader"
 BAD = HealthLevel.BAD
 WARN = HealthLevel.WARN
 UNKNOWN = HealthLevel.UNKNOWN
+RESOLVE_DELAY_MS: Final = dict.fromkeys(
+    ("link-down", "link-behind", "link-out-down", "link-out-behind", "link-clock-skew", BACKEND_DOWN),
+    constants.LINK_RESOLVE_DELAY_MS,
+)
+"""How long an alert must be absent before it is resolved, by kind. Other kinds are resolved immediately."""
 
 
 class AlertDefinition(NamedTuple):
@@ -140,7 +146,7 @@ ALERT_DEFINITIONS: Final = {
         _LINK_LIST_COMMAND, resolved_text="replication from {subject} has resumed"),
     "link-behind": AlertDefinition(
         WARN, "wait if a full sync is running; otherwise one of the datacenters is overloaded", "rocinantelinkbehind",
-        _IMPACT_INBOUND_LAG, _LINK_LIST_COMMAND),
+        _IMPACT_INBOUND_LAG, _LINK_LIST_COMMAND, resolved_text="replication from {subject} has caught up"),
     "link-unknown": AlertDefinition(
         UNKNOWN, "wait for a leader to be elected", "rocinantelinkdown",
         "It is unknown whether connections would survive the loss of {subject}.", _LINK_LIST_COMMAND),
@@ -152,7 +158,7 @@ ALERT_DEFINITIONS: Final = {
         _IMPACT_OUTBOUND_LAG, _LINK_LIST_COMMAND, resolved_text="replication to {subject} has resumed"),
     "link-out-behind": AlertDefinition(
         WARN, "wait for the pending changes to be replicated", "rocinantelinkbehind",
-        _IMPACT_OUTBOUND_LAG, _LINK_LIST_COMMAND),
+        _IMPACT_OUTBOUND_LAG, _LINK_LIST_COMMAND, resolved_text="replication to {subject} has caught up"),
     "link-out-paused": AlertDefinition(
         WARN, "resume the link in {subject}", "rocinantelinkdown",
         _IMPACT_OUTBOUND_LAG, _LINK_LIST_COMMAND, resolved_text="replication to {subject} is no longer paused"),

@@ -21,7 +21,6 @@ from rocinante.formats.balancers import describe_balancer, select_balancers
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.formats.failover import FailoverOutcome
 from rocinante.formats.health import (
-    BACKEND_DOWN,
     BACKEND_GROWN,
     Alert,
     HealthLevel,
@@ -37,6 +36,7 @@ from rocinante.server.monitoring.alert_catalog import (
     ALERT_DEFINITIONS,
     MEMBER_SILENT,
     NO_LEADER,
+    RESOLVE_DELAY_MS,
     STARTING,
     alert_from_alarm,
     annotate_alerts,
@@ -63,6 +63,7 @@ _REJECTION_REMEDIES: Final = {
 }
 _RECENTLY_CLEARED: Final[Mapping[str, Any]] = {
     "level": HealthLevel.WARN,
+    "since_ms": 0,
     "advice": "wait; the alert ends if the problem does not recur",
     "effect": "The problem has cleared, but may recur.",
 }
@@ -533,13 +534,6 @@ def _join_names(names: Iterable[str]) -> str:
     return f"{', '.join(first)} and {last}" if first else last
 
 
-RESOLVE_DELAY_MS: Final = dict.fromkeys(
-    ("link-down", "link-behind", "link-out-down", "link-out-behind", "link-clock-skew", BACKEND_DOWN),
-    constants.LINK_RESOLVE_DELAY_MS,
-)
-"""How long an alert must be absent before it is resolved, by kind. Other kinds are resolved immediately."""
-
-
 class AlertTransition(NamedTuple):
     """The start or the resolution of an alert, with the level and text of the event to record."""
 
@@ -593,10 +587,7 @@ class AlertTracker:
         held_alerts = [
             alert for key, alert in self._active.items() if key not in current_keys and key[0] in RESOLVE_DELAY_MS
         ]
-        return [
-            replace(alert, text=f"{format_resolved_text(alert)} (a moment ago)", **_RECENTLY_CLEARED)
-            for alert in held_alerts
-        ]
+        return [replace(alert, text=format_resolved_text(alert), **_RECENTLY_CLEARED) for alert in held_alerts]
 
     def shift_timestamps(self, by_ms: int) -> None:
         """Shifts all stored timestamps after the clock was stepped by `by_ms`, so that alert durations are

@@ -10,6 +10,7 @@ from rocinante import error_fragments
 from rocinante.formats.events import ClusterEvent, Incident, IncidentEpisode, incident_from_event
 from rocinante.formats.health import Alert, HealthLevel
 from rocinante.server.monitoring import constants
+from rocinante.server.monitoring.alert_catalog import RESOLVE_DELAY_MS
 
 _DIGITS: Final = re.compile(r"\d+")
 
@@ -59,16 +60,17 @@ class IncidentTimeline:
         if event.level is HealthLevel.GOOD:
             if key in self._open:
                 self._open.remove(key)
-                self._incidents[self._latest_index[key]] = _with_end_time(
-                    self._incidents[self._latest_index[key]], event.at_ms
-                )
+                index = self._latest_index[key]
+                incident = self._incidents[index]
+                cleared_ms = max(event.at_ms - RESOLVE_DELAY_MS.get(event.kind, 0), incident.to_ms + 1)
+                self._incidents[index] = _with_end_time(incident, min(cleared_ms, event.at_ms))
             else:
                 self._incidents.append(replace(incident_from_event(event), from_ms=0))
         elif event.level not in (HealthLevel.WARN, HealthLevel.BAD):
             self._incidents.append(incident_from_event(event))
         else:
-            index = self._latest_index.get(key)
-            if index is None or event.at_ms - self._incidents[index].to_ms > constants.RECURRENCE_WINDOW_MS:
+            index = self._latest_index.get(key, -1)
+            if index < 0 or event.at_ms - self._incidents[index].to_ms > constants.RECURRENCE_WINDOW_MS:
                 self._latest_index[key] = len(self._incidents)
                 self._incidents.append(incident_from_event(event))
             # Reported by a second node or by a new leader.

@@ -218,3 +218,20 @@ def test_node_that_is_not_ready_shows_no_traffic(page: DemoPage, monkeypatch: py
     monkeypatch.setattr(page.node, "read", Mock(side_effect=Unavailable("not ready: gRPC is switched off")))
     page.wait_text("backends-empty", "not ready")
     assert "flows" not in page.text("view-backends")
+
+
+def test_phone_follows_a_drained_backend_to_its_new_place(page: DemoPage) -> None:
+    backends = list_healthy(1) | list_healthy(2) | list_healthy(3)
+    put_service(page.node, "shop", backends)
+    page.open("backends", width=375)
+    page.wait_until(lambda: len(page.run_script(LIST_ROWS)) > len(backends), "the rows")
+    last = page.run_script(LIST_ROWS)[-1]
+    label = page.run_script("return [...document.querySelectorAll('button[value=draining]')].at(-1).ariaLabel")
+    open_dialog(page, label)
+    assert page.run_script("return scrollY") > 500
+    confirm(page)
+    page.wait_until(lambda: page.run_script(LIST_ROWS)[-1] != last, "the row has moved")
+    top = page.run_script(
+        f"return document.querySelector(`[aria-label='{label}']`).closest('tr').getBoundingClientRect().top"
+    )
+    assert 0 <= top < page.run_script("return innerHeight")

@@ -137,6 +137,7 @@ def test_sessions_that_end_with_their_backends_are_not_shown_as_safe(page: DemoP
     page.wait_text("datacenters", "split: its sessions keep their backends; 10 sessions would end with its backends")
     assert "shared" not in page.find(".local .node-foot").text
     wait_texts(page, ".site .node-foot .role.warn", "loses backends", "loses backends")
+    wait_texts(page, "#failover-outcome.warn", "loses backends")
 
 
 def test_risks_count_what_would_be_lost(page: DemoPage) -> None:

@@ -12,8 +12,8 @@ from rocinante.formats.agents import AGENT_SILENT_MS, AgentView
 from rocinante.formats.events import ClusterEvent
 from rocinante.formats.health import Alert, HealthLevel
 from rocinante.server.interfaces import LinkState, LinkView
-from rocinante.server.monitoring import constants, health_checks
-from rocinante.server.monitoring.alert_catalog import alert_from_alarm
+from rocinante.server.monitoring import constants
+from rocinante.server.monitoring.alert_catalog import RESOLVE_DELAY_MS, alert_from_alarm
 from rocinante.server.monitoring.event_log import EventBatch
 from tests.integration.browser.demo_node import FLOW_COUNT, XSS_PAYLOAD, DemoNode, make_flood, make_flows
 from tests.integration.browser.pages import DemoPage
@@ -135,7 +135,8 @@ GET_CRITICAL_NODES = (
 
 def test_overview_explains_common_incidents(page: DemoPage, monkeypatch: pytest.MonkeyPatch) -> None:
     """The overview must show each incident's impact on users, its duration, the preceding events and the next step."""
-    monkeypatch.setattr(health_checks, "RESOLVE_DELAY_MS", {})
+    for kind in RESOLVE_DELAY_MS:
+        monkeypatch.setitem(RESOLVE_DELAY_MS, kind, 0)
     page.node._started_s -= constants.STARTUP_GRACE_MS
     page.node.advance_minutes(12)
     page.open()

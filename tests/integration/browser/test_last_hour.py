@@ -1,14 +1,18 @@
 """Tests the overview's timeline and incident list for the last hour, its getting-started steps and its compact node
 list."""
 
+from dataclasses import replace
+
 import pytest
 from selenium import webdriver
 
 from rocinante.formats.events import Incident, IncidentEpisode
 from rocinante.formats.health import HealthLevel
+from rocinante.server.interfaces import LinkState
 from rocinante.server.monitoring.alert_catalog import alert_from_alarm
 from tests.integration.browser.demo_node import DemoNode
 from tests.integration.browser.pages import DemoPage, serve_page
+from tests.integration.browser.sample_links import DC2_LINK
 from tests.support.tools import requires
 
 pytestmark = [pytest.mark.slow, requires("chromium", "chromedriver")]
@@ -108,6 +112,13 @@ def test_node_timeline_is_colored_only_while_incident_is_active(
     minutes = """return [...document.querySelectorAll('#timeline-bands i:not(.unknown)')].map((i) =>
         [i.offsetLeft, i.offsetWidth].map((pixels) => Math.round(60 * pixels / i.parentNode.offsetWidth)))"""
     assert page.run_script(minutes) == [[6, 3], [18, 3], [60, 0]]
+
+
+def test_both_bands_of_a_link_show_its_outage_at_once(page: DemoPage) -> None:
+    page.node.links.link_views = (replace(DC2_LINK, state=LinkState.DOWN, out_state=LinkState.DOWN, out_lag_ms=0),)
+    page.open()
+    page.wait_until(lambda: page.run_script(GET_BANDS).get("dc1 → dc2") == ["bad"], lambda: page.run_script(GET_BANDS))
+    assert page.run_script(GET_BANDS)["dc2 → dc1"] == ["bad"]
 
 
 def test_latency_curve_reaches_the_present_unless_writes_have_stopped(page: DemoPage) -> None:

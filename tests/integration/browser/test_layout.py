@@ -47,6 +47,14 @@ def test_phone_has_search_field_and_wide_charts(page: DemoPage) -> None:
     assert page.run_script(GET_BOUNDING_BOX, "#search-box input")["width"] > 300
 
 
+def test_phone_shows_the_names_of_cluster_and_node_next_to_the_logout_button(page: DemoPage) -> None:
+    page.open(width=375)
+    page.wait_text("node-name", "node1")
+    page.run_script("Object.assign(document.getElementById('session'), { hidden: false, textContent: 'Log out' })")
+    assert page.run_script(GET_BOUNDING_BOX, ".identity")["width"] >= 100
+    assert page.run_script(GET_BOUNDING_BOX, "#session")["top"] < 40
+
+
 def test_overview_fits_the_smallest_phone(page: DemoPage) -> None:
     page.node.links.link_views = (DC2_LINK,)
     put_service(page.node, "shop", list_healthy(1))

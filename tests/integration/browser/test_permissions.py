@@ -64,6 +64,8 @@ def test_caller_limited_to_services_sees_and_changes_only_those(page: DemoPage) 
     expected = ["", "Permission denied for anonymous: requires “backends: write wiki”."]
     page.wait_until(lambda: page.run_script(get_buttons) == expected, "one enabled and one disabled button")
     assert "shop" not in page.run_script("return document.getElementById('backend-status').textContent")
+    page.wait_text("backends-empty", "The traffic of these backends is shown only with the permission")
+    assert page.text("backends-sub")
 
 
 def test_remote_flow_links_to_its_datacenter(page: DemoPage) -> None:

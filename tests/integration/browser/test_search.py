@@ -35,7 +35,6 @@ def test_search_opens_single_match(page: DemoPage) -> None:
         ("443", "#/flows?port=443"),
         ("dc1", "#/flows?origin=dc1"),
         ("10.9.0.0/24", "#/flows?backend=10.9.0.0/24"),
-        (str(make_flows(1)[0].original), "#/flows?address=10.0.0.1&port=32768&protocol=tcp"),
     ):
         submit_search(page, text)
         page.wait_until(
@@ -43,6 +42,22 @@ def test_search_opens_single_match(page: DemoPage) -> None:
             lambda: str(page.run_script(GET_LOCATION_HASH)),
         )
     assert page.console_errors() == []
+
+
+def test_search_finds_exactly_the_flow_or_session_that_is_named(page: DemoPage) -> None:
+    flow = make_flows(1)[0].original
+    page.node.put_flows([FlowRecord(session_flow("unreported", "ann"), backend="10.9.0.5:80")])
+    for text, expected in (str(flow), flow.key().hex()), (flow.key().hex(), "10.0.0.1:32768"):
+        page.open()
+        submit_search(page, text)
+        page.wait_dialog(expected)
+    page.open()
+    submit_search(page, "tcp 10.0.0.1:32768 -> 192.0.2.99:1")
+    page.wait_text("search-sub", "No results")
+    submit_search(page, "ann")
+    page.wait_dialog("unreported")
+    page.click_text("dialog button", "Delete record…")
+    page.wait_dialog("log the user out")
 
 
 def test_search_lists_multiple_partial_or_no_matches(page: DemoPage) -> None:

@@ -107,6 +107,13 @@ def test_evacuation_by_keyboard_shows_its_phase_and_result(page: DemoPage) -> No
         assert request["id"] != first["id"]
 
 
+@pytest.mark.parametrize("place", ["dc1", "gateway1"])
+def test_return_is_offered_only_for_the_place_that_was_evacuated(page: DemoPage, place: str) -> None:
+    with supply_status(page, describe((replace(EVACUATED[0], evacuated_as=(place.upper(),)), EVACUATED[1]))):
+        page.open()
+        wait_buttons(page, "enabled", f"Return {place}", *list_actions("dc2", "gateway2"))
+
+
 def test_dialog_names_every_host_that_has_the_name(page: DemoPage) -> None:
     with supply_status(page, describe((*IN_SERVICE, make_gateway("Gateway1", "dc2", 0)))):
         page.open()

@@ -40,7 +40,7 @@ def test_verified_evacuation_is_stored_and_shown(sites):
     assert sites.evacuated == [1, 2]
     status = sites.check()
     first = status.services[0].balancers[0]
-    assert first.state is BalancerState.EVACUATED
+    assert (first.state, first.evacuated_as) == (BalancerState.EVACUATED, ("dc1",))
     assert first.reason.endswith("s ago for the owner ops: power work")
     assert status.outcome is FailoverOutcome.UNPROTECTED
     assert [item.id for item in status.moves] == [move.id]

@@ -294,11 +294,11 @@ def test_lag_alert_persists_until_link_is_stable() -> None:
     assert transition_texts(tracker, LinkState.SYNCING, 85_000, 2_000) == ["replication to dc2 is lagging"]
     for now_ms in range(3_000, 60_000, 3_000):
         assert transition_texts(tracker, LinkState.LIVE, 0, now_ms) == []
-        assert [alert.since_ms for alert in tracker.recently_cleared_alerts([])] == [2_000]
-        assert tracker.recently_cleared_alerts([])[0].text == "over: replication to dc2 is lagging (a moment ago)"
+        assert [alert.since_ms for alert in tracker.recently_cleared_alerts([])] == [0]
+        assert tracker.recently_cleared_alerts([])[0].text == "replication to dc2 has caught up"
         assert transition_texts(tracker, LinkState.SYNCING, 86_000, now_ms + 1_000) == []
     assert transition_texts(tracker, LinkState.LIVE, 0, 67_000) == []
-    assert transition_texts(tracker, LinkState.LIVE, 0, 68_000) == ["over: replication to dc2 is lagging"]
+    assert transition_texts(tracker, LinkState.LIVE, 0, 68_000) == ["replication to dc2 has caught up"]
     assert tracker.recently_cleared_alerts([]) == []
 
 
@@ -347,7 +347,7 @@ def test_cleared_alert_is_no_longer_critical_or_described_as_current() -> None:
     tracker.update(check_datacenter_links([LinkView("dc2", "dc2", LinkState.DOWN, out_state=LinkState.DOWN)], 1), 1)
     summary = build_health_summary(STATUS, tuple(tracker.recently_cleared_alerts([])))
     assert summary.text.startswith(
-        "Warning: replication from dc2 has resumed (a moment ago). Writes are accepted. The problem has cleared"
+        "Warning: replication from dc2 has resumed. Writes are accepted. The problem has cleared"
     )
 
 

@@ -14,16 +14,22 @@ def make_event(at_s: int, level: HealthLevel, text: str, kind: str = "alarm", su
 
 
 def make_link_event(at_s: int, *, is_down: bool) -> ClusterEvent:
+    """Returns the event for a change at `at_s`. A recovery is recorded only after it has lasted for 10 s."""
     level, text = (
         (HealthLevel.BAD, "dc2 is down") if is_down else (HealthLevel.GOOD, "replication from dc2 has resumed")
     )
-    return make_event(at_s, level, text, "link-down", "dc2")
+    return make_event(at_s if is_down else at_s + 10, level, text, "link-down", "dc2")
 
 
 def summarize_incidents(events: list[ClusterEvent], *alerts: Alert) -> list[tuple[int, int, int, str]]:
     """Returns the start (s), end (s), occurrence count and text of each incident."""
     incidents: list[Incident] = IncidentTimeline(sorted(events, key=lambda item: item.at_ms)).list_incidents(alerts)
     return [(item.from_ms // 1000, item.to_ms // 1000, item.times, item.text) for item in incidents]
+
+
+def test_outage_does_not_include_the_time_for_which_its_alert_was_held() -> None:
+    events = [make_link_event(100, is_down=True), make_link_event(109, is_down=False)]
+    assert summarize_incidents(events) == [(100, 109, 1, "dc2 is down")]
 
 
 def test_flapping_alert_is_one_incident() -> None:
@@ -52,7 +58,7 @@ def test_incident_is_ongoing_while_alert_is_active() -> None:
     assert summarize_incidents(events, down, alarm) == [(60, 0, 2, "dc2 is down"), (70, 0, 1, "node1: a has 9")]
     assert summarize_incidents(events) == [(60, 90, 2, "dc2 is down")], "the resolution was not recorded"
     assert summarize_incidents([make_link_event(75, is_down=False)]) == [
-        (0, 75, 1, "replication from dc2 has resumed")
+        (0, 85, 1, "replication from dc2 has resumed")
     ], "the start event has been dropped"
 
 
