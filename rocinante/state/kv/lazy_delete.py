@@ -10,10 +10,9 @@ applied to the backend in transaction order.
 
 Only reads of the current state go through this layer. Snapshots and history reads complete the deletion first."""
 
-import gc
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from rocinante.state import constants
 from rocinante.state.kv.backend import KeyBackend
@@ -33,10 +32,6 @@ from rocinante.state.kv.versions import (
     read_all_versions,
     version_at,
 )
-
-_GC_FREEZE_KEYS: Final = 8192
-"""`gc.freeze` is called after this many deletions. The tombstones are long-lived, and rescanning them would pause the
-process for 50 ms."""
 
 
 class PendingDeletion(Protocol):
@@ -379,8 +374,6 @@ class DeferredDeletion:
             base.extend(changes)
         self._hidden_count -= len(changes)
         self._record_applied(base, changes, rest)
-        if len(self.changes) % _GC_FREEZE_KEYS < len(changes):
-            gc.freeze()
         return changes
 
     def _record_applied(self, base: KeyBackend, changes: list[VersionChange], rest: RevisionPart | None) -> None:

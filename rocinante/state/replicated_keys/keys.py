@@ -1,7 +1,6 @@
 """The replication state of the keys that are shared between datacenters, and the stamps of local writes. `merge.py`
 resolves the writes of other datacenters against it."""
 
-import gc
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from copy import copy
@@ -28,9 +27,6 @@ from rocinante.state.replicated_keys.writes import (
 )
 from rocinante.tables.mmap_array import CurrentLogEntry
 
-_GC_FREEZE_ENTRIES: Final = 4096
-"""`gc.freeze` is called after this many writes from other datacenters. Their objects are long-lived, and rescanning
-them would pause the process for up to 150 ms during a large import."""
 _LEASE_ID_MAX: Final = (1 << 63) - 1
 DELETED_SIZE: Final = -1
 """Value of `ConflictingWrite.size` for a write that deleted the key."""
@@ -95,8 +91,6 @@ class ReplicatedKeys:
         """Total number of conflicts, by the datacenter of the incoming write."""
         self.outbox: list[ReplicatedKeyWrites] = []
         """The writes that the current log entry exports to other datacenters."""
-        self._imports_since_freeze = 0
-        """Number of writes imported from other datacenters since the last `gc.freeze`."""
 
     @property
     def spans(self) -> list[KeySpan]:
@@ -351,10 +345,3 @@ class ReplicatedKeys:
                 self.local_datacenter, prefix_state.prefix, (entry,), {self.writer: self.write_sequence}
             )
         )
-
-    def count_imported_writes(self, count: int) -> None:
-        """Counts writes from other datacenters, and exempts their objects from garbage collection in batches."""
-        self._imports_since_freeze += count
-        if self._imports_since_freeze >= _GC_FREEZE_ENTRIES:
-            self._imports_since_freeze = 0
-            gc.freeze()

@@ -87,7 +87,6 @@ class KeyMerger:
             if changes is not None:
                 events.append(changes)
             self._forward_accepted_writes(prefix_state, accepted, frame.floor)
-            self._keys.count_imported_writes(len(frame.entries))
         if conditions.skipped_bytes:
             return rejected, events  # progress past a skipped write would declare its key deleted, in all datacenters
         for frame in frames:

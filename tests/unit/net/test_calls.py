@@ -505,7 +505,7 @@ def test_fragmented_message_does_not_disable_fast_path() -> None:
 
 
 def test_closed_connection_is_freed_without_gc() -> None:
-    """A node that deletes many keys calls `gc.freeze`, after which existing reference cycles are never collected."""
+    """A node with many keys calls `gc.freeze`, after which existing reference cycles are never collected."""
     client, server = ClientConnection(0, "x"), ServerConnection(0)
     client.start_call("/a.B/C")
     server.receive(client.data_to_send(), 0)
