@@ -196,7 +196,12 @@ class DirectorBalancer:
 
     def start_agent(self) -> None:
         self._fork_agent()
-        self._fleet.wait(lambda: self._lab.status(self._name).get("ready"), lambda: str(self._lab.status(self._name)))
+        self._fleet.wait(lambda: self._lab.status(self._name).get("ready"), self._describe_agent, poll_s=2)
+
+    def _describe_agent(self) -> str:
+        log = self._lab.read_file(self._name, str(Path(self._services).with_name("agent.log")))
+        threads = self._lab.run(self._name, "ps", "-eLo", "pid,stat,time,wchan,comm")
+        return f"{self._lab.status(self._name)}\n{log[-3000:]}\n{threads}"
 
     def kill_agent(self) -> None:
         self._lab.stop_agent(self._name, is_graceful=False)
@@ -218,7 +223,6 @@ def start_directors(directory: Path, cli) -> Iterator[PacketFleet]:
     with Datacenters(directory, nodes=1) as datacenters, ExitStack() as stack:
         fleet = PacketFleet(datacenters, stack, "director", timeout_s=WAIT_TIMEOUT_S)
         lab = stack.enter_context(boot_guest(directory, [datacenters[name].nodes[1].grpc for name in datacenters]))
-        stack.callback(lambda: print(lab.reset()))
         hosts = {"dc1": ["10.1.0.21", "10.1.0.22"], "dc2": ["10.1.0.31", "10.1.0.32"]}
         lab.add_users([host for own in hosts.values() for host in own])
         fleet.add_backends(lab.call_users, PROMISE_CLIENTS.partition("/")[0], hosts)

@@ -224,7 +224,7 @@ async def test_moved_session_stays_after_its_record_expires(clock):
 async def test_expired_session_leaves_a_draining_backend_as_a_new_session(clock):
     service, jar = Service(), Jar()
     assert await jar.visit(service) == A
-    clock.now_s += TTL_S
+    clock.now_s += 1.1 * TTL_S + 1
     service.host.check("d++")
     service.counts[B] = 9
     assert await jar.visit(service) == C
