@@ -27,7 +27,7 @@ from rocinante.limits import CLIENT_ATTEMPT_TIMEOUT_S
 lazy from rocinante.client import Client
 
 app = typer.Typer(
-    cls=ClusterCliGroup, help="Check a failover, and evacuate hosts and datacenters.", no_args_is_help=True
+    cls=ClusterCliGroup, help="Check a failover; evacuate, return or drill a host or datacenter.", no_args_is_help=True
 )
 
 _BALANCER_COLUMNS: Final = ("SERVICE", "DATACENTER", "HOST", "KIND", "STATE", "CARRIES", "REASON")
@@ -41,7 +41,7 @@ _Place = Annotated[str, argument("PLACE", "A host or a datacenter, as `failover 
 
 @app.callback()
 def failover() -> None:
-    """Check a failover, and evacuate hosts and datacenters."""
+    """Check a failover; evacuate, return or drill a host or datacenter."""
 
 
 @subcommand(

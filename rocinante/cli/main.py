@@ -73,7 +73,7 @@ SUBCOMMANDS: Final[dict[str, Subcommand]] = {
     "kv": Subcommand("Put, get, delete, list and watch keys.", _CLUSTER_SECTION),
     "flow": Subcommand("Put, get, list, watch, rank and delete flows.", _CLUSTER_SECTION, "flow.commands:app"),
     "backend": Subcommand("List, drain, disable and enable backends.", _CLUSTER_SECTION),
-    "failover": Subcommand("Show whether a failover would succeed.", _CLUSTER_SECTION),
+    "failover": Subcommand("Check a failover; evacuate, return or drill a host or datacenter.", _CLUSTER_SECTION),
     "stick": Subcommand("List, get, put, watch and clear HAProxy stick tables.", _CLUSTER_SECTION, "stick_table:app"),
     "limit": Subcommand("Show rate-limited clients and reset their counters.", _CLUSTER_SECTION, "rate_limit:app"),
     "link": Subcommand("Show and manage links to other datacenters.", _CLUSTER_SECTION, "datacenter_link:app"),
@@ -82,7 +82,7 @@ SUBCOMMANDS: Final[dict[str, Subcommand]] = {
     "agent": Subcommand(
         "Run an agent that shares this host's flows or stick tables.", _OTHER_SECTION, "agent.commands:app"
     ),
-    "proxy": Subcommand("Configure nginx, Caddy or Envoy for sticky sessions.", _OTHER_SECTION),
+    "proxy": Subcommand("Configure and check nginx, Caddy, Envoy or HAProxy for sessions.", _OTHER_SECTION),
     "bench": Subcommand("Benchmark a cluster.", _OTHER_SECTION),
     "certificate": Subcommand("Create TLS certificates.", _OTHER_SECTION, "access:certificate_app"),
     "version": Subcommand("Show the version.", _OTHER_SECTION, "node:app"),

@@ -29,7 +29,7 @@ lazy from rocinante.cli.ca_check import check_ca_files
 lazy from rocinante.cli.remote_backends import query_remote_backends
 
 app = typer.Typer(
-    cls=ClusterCliGroup, help="Configure nginx, Caddy, Envoy or HAProxy for sticky sessions.", no_args_is_help=True
+    cls=ClusterCliGroup, help="Configure and check nginx, Caddy, Envoy or HAProxy for sessions.", no_args_is_help=True
 )
 
 
@@ -124,7 +124,7 @@ def generate_config(
     no_queue: _NoQueueOption = False,
     no_remote: _NoRemoteOption = False,
 ) -> None:
-    """Generate the configuration with which a proxy uses the affinity agent.
+    """Generate the configuration with which a proxy keeps the sessions of a services file.
 
     The result is a part that your site includes, and its first lines show how. HAProxy loads its backends as a second
     file, and uses the HAProxy agent.
