@@ -325,6 +325,7 @@ bench-sessions: setup-dev current-proxies ## Compare the affinity agent with eac
 	@$(BOOTSTRAP) apt-test
 	$(PY) -m tests.benchmarks.sessions $(ARGS)
 ifeq ($(ARGS),)
+	$(PY) -m tests.benchmarks.first_return
 	@$(BOOTSTRAP) apt lua-nginx-redis wrk
 	$(PY) -m tests.benchmarks.session_stores
 endif

@@ -242,11 +242,14 @@ def measure(setup: Setup, browsers: Sequence[Browser], resources: Sequence[bytes
         status = setup.agent.status() if isinstance(setup.agent, Agent) else defaultdict(int)
         return status["requests"], status["claims"]
 
+    if isinstance(setup.agent, Agent):
+        setup.agent.wait_status(waiting=0)
     requests_before, claims_before = read_status()
     before = read_counters()
     if setup.row == "new":
         for _ in range(2 if setup.name == "issued" else 1):
             count = load_pages(setup.proxy.port, browsers)
+        setup.agent.wait_status(claims=claims_before + len(browsers))  # it responds before it stores an issued cookie
     else:
         count = load_pages(setup.proxy.port, browsers, resources)
     proxy_s, agent_s, generator_s, elapsed_s = (new - old for old, new in zip(before, read_counters(), strict=True))

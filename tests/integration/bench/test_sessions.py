@@ -39,3 +39,9 @@ def test_benchmark_reports_every_row():
     command = [sys.executable, "-m", "tests.benchmarks.sessions", *options, *(f"--row={row}" for row in rows)]
     results = subprocess.check_output(command, cwd=ROOT, text=True).partition("medians")[2]
     assert set(re.findall(r"^(\w+) .*\d (?:×|µs of the agent)", results, re.MULTILINE)) == set(rows)
+
+
+@pytest.mark.extended
+def test_first_return_is_reported_for_both_releases():
+    command = [sys.executable, "-m", "tests.benchmarks.first_return", "--rounds=1", "--users=3"]
+    assert len(re.findall(r"first return +[\d,]+ µs", subprocess.check_output(command, cwd=ROOT, text=True))) == 2
