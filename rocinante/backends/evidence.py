@@ -5,7 +5,7 @@ current states, and count no connection. Only the operator can waive that, by ex
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from rocinante.backends import constants
@@ -25,6 +25,7 @@ from rocinante.formats.backends import BackendUsage
 from rocinante.formats.balancers import describe_balancer
 from rocinante.formats.datacenter_links import LinkState, LinkView
 from rocinante.formats.duration import format_duration
+from rocinante.formats.failover import BalancerState
 
 _REPLICATED_TABLE: Final = "replicated table"
 
@@ -81,6 +82,7 @@ class ServiceEvidence:
             is_excluded = self._is_excluded(balancer.report.host, balancer.datacenter)
             is_excluded |= balancer.is_inactive and service.is_evacuated(balancer)
             (self._excluded_balancers if is_excluded else self._balancers).append(balancer)
+        self._stopped = [item for item in self._balancers if item.report.readiness.state is BalancerState.STOPPED]
         self.strangers = list(self._select_agents_without_report(agents))
         """The balancers that only the registry of agents knows."""
         self._is_applied = all(item.report.intents_digest == self._digest for item in self._balancers if item.is_live)
@@ -186,14 +188,12 @@ class ServiceEvidence:
 
     # --- one backend
 
-    def _list_listers(self, address: str) -> list[Statement]:
+    def _list_listers(self, address: str, without: Sequence[Balancer] = ()) -> list[Statement]:
         if (tally := self._service.backends.get(address)) is None:
             return []
         statements: Iterable[Statement] = tally.statements
-        if self._excluded_balancers:
-            pairs = (
-                (item, item.report.entries.get(address)) for item in self._excluded_balancers if not item.is_absent
-            )
+        if omitted := [*self._excluded_balancers, *without]:
+            pairs = ((item, item.report.entries.get(address)) for item in omitted if not item.is_absent)
             statements = Counter(tally.statements) - Counter(
                 make_statement(item, entry) for item, entry in pairs if entry
             )
@@ -207,8 +207,9 @@ class ServiceEvidence:
         return all(statement.entry.is_draining for statement in self._list_listers(address))
 
     def gets_new_sessions(self, address: str) -> bool:
-        """Returns whether every live balancer that lists an enabled backend knows that, and finds it healthy."""
-        listers = [statement for statement in self._list_listers(address) if statement.is_live]
+        """Returns whether every live balancer that lists an enabled backend knows that, and finds it healthy. An
+        agent that has stopped is live for a moment, but has taken back its failures."""
+        listers = [statement for statement in self._list_listers(address, self._stopped) if statement.is_live]
         if not (listers and self._is_applied):
             return False
         # An observer that responds to a failure may still be rising, but is not known to be.

@@ -65,7 +65,7 @@ def _build_entry(
     elif record.has_responded:
         vote = Vote.PASSING
     else:
-        vote = Vote.UP if _runs_full_check(pool) and record.health is Health.UP else Vote.UNCHECKED
+        vote = Vote.UP if runs_full_check(pool) and record.health is Health.UP else Vote.UNCHECKED
     return BackendEntry(
         vote=vote,
         is_guest=record.is_guest,
@@ -81,15 +81,16 @@ def _build_entry(
     )
 
 
-def _runs_full_check(pool: BackendPool) -> bool:
-    """Without its CA, this host must neither vouch for a backend nor check on behalf of others."""
+def runs_full_check(pool: BackendPool) -> bool:
+    """Without its CA, this host must not vouch for a backend."""
     check = pool.config.check
     return check is not None and (bool(pool.ca_digest) or not check.protocol.uses_tls)
 
 
 def compute_check_group(pool: BackendPool) -> int:
-    """Returns the number that observers share if they run the same checks, or 0 if this one runs none."""
-    if (check := pool.config.check) is None or not _runs_full_check(pool):
+    """Returns the number that observers share if they run the same checks, or 0 if this one runs none. Hosts that
+    lack their CA have a group of their own."""
+    if (check := pool.config.check) is None:
         return 0
     statuses = sorted(check.statuses), sorted(check.drain_statuses)
     settings: tuple[object, ...] = check.path, check.host, check.port, statuses, check.interval_s, check.timeout_s

@@ -14,7 +14,7 @@ from rocinante.agents.services.health_check import CheckPacer
 from rocinante.backends.policy import plan_from_view
 from rocinante.backends.pool import BackendPool, DiscoveredBackends
 from rocinante.backends.records import parse_address_keys, parse_backend_address
-from rocinante.backends.report import compute_check_group
+from rocinante.backends.report import runs_full_check
 from rocinante.backends.settings import TCP_CHECK, BackendConfig, ServiceConfig
 from rocinante.backends.view import ServiceView
 from rocinante.formats.backends import BackendPlan
@@ -43,7 +43,7 @@ class ServerChecks:
     @property
     def replaces_own_checks(self) -> bool:
         """Whether the results are at least as good as those of HAProxy's own checks."""
-        return self.config is not None and self._has_checked and compute_check_group(self.pool) != 0
+        return self.config is not None and self._has_checked and runs_full_check(self.pool)
 
     def make_plan(self, view: ServiceView, servers: Collection[HaproxyServer]) -> BackendPlan:
         now_s = time.monotonic()

@@ -180,9 +180,10 @@ async def test_unusable_ca_moves_no_session_and_vouches_for_no_backend(content, 
     assert host.pool.records[backend].passes == 0
     assert host.list_choices() == [backend]
     assert host.get_entry(backend).vote is Vote.UNCHECKED
-    assert compute_check_group(host.pool) == 0
+    blind_group = compute_check_group(host.pool)
     ca.path.write_text(certificate)
     await run_rounds(checker, host)
+    assert blind_group not in (0, compute_check_group(host.pool))  # with 0, an unchecked backend would count as ready
     assert not checker.trust.problem
     assert host.get_entry(backend).vote is Vote.UP
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from rocinante.backends import constants
+from rocinante.backends.readiness import Readiness
 from rocinante.backends.records import (
     ABSENCE_MS_MAX,
     HAPROXY_AGENT,
@@ -17,6 +18,7 @@ from rocinante.backends.votes import BackendEntry, Loss, Vote
 from rocinante.flows.session import listing_flow, session_flow
 from rocinante.formats.backends import BackendHealth, BackendState, BackendUsage
 from rocinante.formats.datacenter_links import LinkState, LinkView
+from rocinante.formats.failover import BalancerState
 from rocinante.server.monitoring.backends import BackendDirectory
 from rocinante.server.monitoring.constants import BALANCER_ROUND_S
 from tests.support.balancers import make_report
@@ -380,3 +382,13 @@ def test_backend_gets_new_sessions_once_every_live_lister_can_send_them(fleet, e
     fleet.confirm(2, entry, **fields)
     assert fleet.get_backend().gets_new_sessions is expected
     assert fleet.describe("lb2").backends[0].gets_new_sessions
+
+
+def test_agent_that_has_stopped_vouches_for_no_backend(fleet):
+    stopped = {"check_group": 0, "readiness": Readiness(state=BalancerState.STOPPED)}
+    fleet.change(BackendState.ENABLED)
+    fleet.confirm(1, UP)
+    fleet.confirm(2, BackendEntry(Vote.UNCHECKED), **stopped)
+    assert fleet.get_backend().gets_new_sessions
+    fleet.confirm(1, BackendEntry(Vote.UNCHECKED), **stopped)
+    assert not fleet.get_backend().gets_new_sessions
