@@ -41,6 +41,8 @@ class Oracle:
         self.committed: dict[int, CommittedEntry] = {}
         self.commit_max = BOOTSTRAP_INDEX
         self.check_cluster_time: Callable[[Host], None] = lambda _host: None
+        self.wall_offset_ns_max = 0
+        """The furthest that the wall clock of a running host has been set ahead."""
         self.wiped = False
         """Whether a node has lost acknowledged entries. After that, committed entries need not be on a majority of
         disks."""
@@ -75,6 +77,7 @@ class Oracle:
             self.check_new_commits(host)
         observed.config = core.config
         self._check_stalled_disk(host)
+        self.wall_offset_ns_max = max(self.wall_offset_ns_max, host.wall_offset_ns)
         self.check_cluster_time(host)
 
     def _check_stalled_disk(self, host: Host) -> None:

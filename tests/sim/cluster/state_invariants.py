@@ -4,23 +4,28 @@ is executed once.
 This module also keeps the history against which clients are checked: the key changes of each revision, and the value of
 each flow at each index (`flow_model.py`)."""
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from rocinante.errors import ResourceExhausted
 from rocinante.state.command import AppliedEntry, CommandKind
 from rocinante.state.events import AppliedEvents
 from rocinante.state.machine import StateMachine
+from rocinante.state.stick_tables.commands import decode_stick_expire
 from rocinante.tables.events import FlowChangeKind
+from rocinante.tables.flow_commands import decode_expire
 from rocinante.tables.flow_reads import AppliedPosition
 from tests.sim.cluster.flow_model import FlowModel
-from tests.sim.cluster.lease_model import LeaseModel
+from tests.sim.cluster.lease_model import CLOCK_RATE_MAX, LeaseModel
 from tests.sim.cluster.stick_model import StickModel
+from tests.sim.scheduler import EPOCH_NS
 
 if TYPE_CHECKING:
     from tests.sim.cluster.host import Host
     from tests.sim.cluster.link_invariants import LinkInvariants
     from tests.sim.cluster.oracle import Oracle
 
+CLOCK_TOLERANCE_MS: Final = 100
+"""Time by which the cluster time may be ahead of the fastest clock."""
 ExecutedCommands = list[tuple[int, int, int, bytes, Any]]
 """(session, seq, kind, body, result) of each executed command of an entry, in order."""
 KeyEvent = tuple[int, bytes, bytes]
@@ -86,10 +91,26 @@ class StateInvariants:
         if violation := self.flows.apply(index, changed, expired):
             self._oracle.fail(violation)
 
+    def _check_expiry_times(self, index: int, executed: ExecutedCommands) -> None:
+        """Checks that no command expires flows or stick entries at a time that no clock can have reached. The models
+        take that time from the command, so they would follow a leader that expires everything early."""
+        elapsed_ns = self._oracle.scheduler.now * CLOCK_RATE_MAX * 1e9
+        latest_ms = int(EPOCH_NS + self._oracle.wall_offset_ns_max + elapsed_ns) // 1_000_000 + CLOCK_TOLERANCE_MS
+        for _, _, kind, body, _ in executed:
+            if kind == CommandKind.FLOW_EXPIRE:
+                subject, now_ms = "flows", decode_expire(body).now_ms
+            elif kind == CommandKind.STICK_EXPIRE:
+                subject, now_ms = "stick entries", decode_stick_expire(memoryview(body)).now_ms
+            else:
+                continue
+            if now_ms > latest_ms:
+                self._oracle.fail(f"entry {index} expired {subject} at {now_ms}, but no clock is past {latest_ms}")
+
     def _on_first_apply(self, host: Host, index: int, applied: AppliedEntry, executed: ExecutedCommands) -> None:
         self.index = index
         events = applied.events
         if self.links is None:
+            self._check_expiry_times(index, executed)
             self._update_flow_model(index, events, executed)
             self.sticks.apply(index, [(kind, body) for _, _, kind, body, _ in executed])
         else:
