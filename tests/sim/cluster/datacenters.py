@@ -271,12 +271,14 @@ class MultiDatacenterScenario:
         }
         tables: dict[str, dict[str, FlowTable]] = {}
         keys: dict[str, FlowTable] = {}
+        superseded: set[tuple[str, bytes]] = set()
         for name, leader in leaders.items():
             if leader is None:
                 return f"{name} has no leader"
             if not leader.node.state.incarnation:
                 return f"{name} is still waiting to recover its flows"
-            tables[name], _ = dump_flows(leader.node.state)
+            tables[name], superseded_keys = dump_flows(leader.node.state)
+            superseded |= {(origin, key) for origin, flows in superseded_keys.items() for key in flows}
             keys[name] = dump_keys(leader.node.state)
         sticks = {
             name: dump_permanent_entries(leader.node.state) for name, leader in leaders.items() if leader is not None
@@ -286,7 +288,8 @@ class MultiDatacenterScenario:
         for name, leader in leaders.items():
             assert leader is not None
             for origin in self.clusters.keys() - {name}:
-                if difference := self._compare_replica(leader.node.state, origin, tables[name], tables[origin]):
+                difference = self._compare_replica(leader.node.state, origin, tables[name], tables[origin], superseded)
+                if difference:
                     return f"{name} {difference}"
         if self.shared_params.key_prefixes and any(
             table != keys[self.shared_params.names[0]] for table in keys.values()
@@ -305,7 +308,12 @@ class MultiDatacenterScenario:
         return ""
 
     def _compare_replica(
-        self, state: StateMachine, origin: str, local_tables: dict[str, FlowTable], origin_tables: dict[str, FlowTable]
+        self,
+        state: StateMachine,
+        origin: str,
+        local_tables: dict[str, FlowTable],
+        origin_tables: dict[str, FlowTable],
+        superseded: set[tuple[str, bytes]],
     ) -> str:
         imported = state.imports.get(origin)
         if imported is None or imported.link_position.is_syncing or imported.sweeping or imported.paused:
@@ -316,6 +324,9 @@ class MultiDatacenterScenario:
         # A chain of hubs does not relay expirations that preceded its sync.
         has_hub_chain = any(via.get(hub) for hub in via.values())
         moved = set() if clocks_agree and not has_hub_chain else self.registry.moved_flows()
+        if imported.source == origin and not has_hub_chain:
+            # In a run with moves, nearly every flow has moved. Clocks decide only which records are superseded.
+            moved = {key for key in moved if (origin, key) in superseded}
         replica, original = local_tables.get(origin, {}), origin_tables.get(origin, {})
         for key in sorted(replica.keys() | original.keys()):
             value = replica.get(key, original.get(key, b""))
