@@ -258,6 +258,10 @@ class FaultInjector:
         return "all bans are lifted"
 
     def _unban(self, client: StickyClient) -> None:
-        if self.scheduler.random.choice(self.sites).clear(MARKS_TABLE, [client.key]):
+        site = self.scheduler.random.choice(self.sites)
+        has_only_ban = client.bans == 1 and not client.is_banned and site.get_value(MARKS_TABLE, client.key, "gpt0")
+        if site.clear(MARKS_TABLE, [client.key]):
             client.is_unbanned = True
+            if has_only_ban:  # no other ban is in transit, so the next check must find the client unbanned
+                client.is_banned, client.bans = True, 0
             self.scheduler.record_trace(f"the ban of {client} is lifted")

@@ -27,9 +27,9 @@ class StickyClient:
     is_cleared: bool = False
     """Whether an operator cleared the client's entry while it was suspended."""
     is_banned: bool = False
-    """Whether the client was banned at the last quiescent check."""
+    """Whether the client was banned at the last quiescent check, or in the cluster that has since lifted its ban."""
     bans: int = 0
-    """Number of bans since the last quiescent check."""
+    """Number of bans since then."""
     is_unbanned: bool = False
     request_counts: dict[str, int] = field(default_factory=dict)
     """Load balancer → its request count for this client at the last quiescent check."""
