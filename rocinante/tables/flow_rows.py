@@ -3,7 +3,7 @@
 If a filter specifies addresses or ports, `RowStore.search` first selects the rows whose keys contain them, and only
 those are compared with the full filter. Otherwise every row is compared."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -221,7 +221,7 @@ def add_saturating(times_ms: RawArray, delta_ms: int) -> U64:
     return times
 
 
-def group_by_key_length[V](values: dict[bytes, V]) -> dict[int, dict[bytes, V]]:
+def group_by_key_length[V](values: Mapping[bytes, V]) -> dict[int, dict[bytes, V]]:
     """Groups values by key length. Omits keys whose length is not valid for a flow."""
     groups: dict[int, dict[bytes, V]] = {}
     for key, value in values.items():
