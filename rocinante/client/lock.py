@@ -22,6 +22,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, Self
 
 from rocinante.client import atfork
@@ -45,6 +46,8 @@ logger = logging.getLogger(__name__)
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _RENEWALS_PER_TTL: Final = 3
 """Number of renewals per lease TTL."""
+_RELEASE_CHECK_S: Final = 2.0
+"""The longest wait of `release` to learn whether the key was deleted since the last renewal."""
 
 
 def _now_s() -> float:
@@ -64,6 +67,8 @@ class _LockLease:
         self._valid_until_s = started_s + response.TTL
         self.key = b""
         """The lease's key, once it is written. Its deletion counts as a loss of the lease."""
+        self.fence = 0
+        """The revision that created the key."""
         self._connection = connection
         self._alarm_s = deadline_s
         self._on_event = on_event
@@ -107,7 +112,7 @@ class _LockLease:
                 response = self._connection.read(
                     KV_LEASE_KEEPALIVE, rpc_pb2.LeaseKeepAliveRequest(ID=self.id), remaining_s
                 )
-                if self.key and not self._has_key():
+                if self.key and not self.has_key(self._valid_until_s - _now_s()):
                     return False
             except RocinanteError as error:
                 logger.info("failed to renew the lease of a lock: %s", error.message)
@@ -117,9 +122,11 @@ class _LockLease:
                 return response.TTL > 0
         return self._stop.is_set()
 
-    def _has_key(self) -> bool:
-        request = rpc_pb2.RangeRequest(key=self.key, count_only=True)
-        return self._connection.read(KV_RANGE, request, max(0.001, self._valid_until_s - _now_s())).count > 0
+    def has_key(self, timeout_s: float) -> bool:
+        """Returns whether the key has existed since it was written. Raises RocinanteError."""
+        request = rpc_pb2.RangeRequest(key=self.key, keys_only=True)
+        response = self._connection.read(KV_RANGE, request, max(0.001, timeout_s))
+        return any(item.create_revision == self.fence for item in response.kvs)
 
     def _revoke_lease(self) -> None:
         try:
@@ -203,6 +210,7 @@ class DistributedLock(ClosingContext):
         key, holder = b"%s%x" % (start, lease.id), f"{socket.gethostname()}, process {os.getpid()}".encode()
         put_request = rpc_pb2.PutRequest(key=key, value=holder, lease=lease.id)
         fence = self._connection.write(KV_PUT, put_request).header.revision
+        lease.fence = fence
         lease.key = key
         last_two_request = rpc_pb2.RangeRequest(
             key=start,
@@ -253,7 +261,11 @@ class DistributedLock(ClosingContext):
         if lease is None:
             return
         was_held = lease.is_alive
-        lease.end(wait=True)
+        try:
+            with suppress(RocinanteError):  # during an outage, only the lease is known
+                was_held = was_held and lease.has_key(_RELEASE_CHECK_S)
+        finally:
+            lease.end(wait=True)
         if not was_held:
             raise FailedPrecondition(
                 f"{self._display_name} was lost before it was released: another client may have held it"

@@ -213,6 +213,17 @@ def test_lock_is_mutually_exclusive(client: Client, single_node: InProcessCluste
     assert not single_node.node.state.list_leases()
 
 
+@pytest.mark.parametrize("is_written_again", [False, True])
+def test_release_reports_a_deletion_that_no_renewal_has_noticed(client: Client, is_written_again: bool) -> None:
+    lock = client.kv.lock("import", ttl=600)
+    assert lock.acquire()
+    client.kv.delete(lock.key)
+    if is_written_again:
+        client.kv.put(lock.key, "other")
+    with pytest.raises(FailedPrecondition, match=r"^lock 'import' was lost"):
+        lock.release()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["revoked lease", "deleted key"])
 def test_lock_holder_is_notified_of_loss(client: Client, cause: str) -> None:
