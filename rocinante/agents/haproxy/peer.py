@@ -147,6 +147,11 @@ class HaproxyPeer:
         ones. A restarted HAProxy must receive the tables first."""
         return self.startup_kind is HaproxyStartupKind.UNKNOWN or self.has_all_tables
 
+    def was_taught_after(self, time_s: float) -> bool:
+        """Returns whether the HAProxy has started, and first had one of its tables after this time."""
+        times = (progress.synced_at_s for progress in self.progress.values() if progress.synced_at_s is not None)
+        return self.startup_kind is not HaproxyStartupKind.UNKNOWN and max(times, default=-inf) > time_s
+
 
 SavedAcks = Mapping[str, Mapping[int, int]]
 """Maps a HAProxy's writer name and table ID to the ID of the last acknowledged update."""
@@ -165,12 +170,13 @@ class HaproxyPeerRegistry:
         """Maps a writer name used by another agent to the name of the same HAProxy at this agent, or to "" if this
         agent does not serve it."""
 
-    def export_acks(self) -> SavedAcks:
+    def export_acks(self, synced_before_s: float = inf) -> SavedAcks:
         """Returns the acknowledged update IDs of the peers that have the cluster's tables, to be saved for the next
-        agent process on this host."""
+        agent process on this host. Omits a HAProxy that has started and received them only after `synced_before_s`,
+        because its late responses can still overwrite entries."""
         current_acks = {
             writer: _merge_lowest_acks(item.acked_updates for item in peers)
-            if all(item.is_synchronized for item in peers)
+            if all(item.is_synchronized and not item.was_taught_after(synced_before_s) for item in peers)
             else {}
             for writer, peers in self._peers_by_writer.items()
         }

@@ -26,6 +26,7 @@ from rocinante.agents.haproxy.peer import (
 from rocinante.agents.haproxy.protocol import PushedUpdates, TableAnnouncement
 from rocinante.agents.haproxy.resync_conflicts import (
     NEWER_THRESHOLD_MS,
+    RESPONSE_WINDOW_S,
     PeerTableComparison,
     find_protected_keys,
     find_stale_keys,
@@ -512,7 +513,8 @@ class StickReplicator:
 
     def _save_state(self) -> None:
         """Saves the acknowledged update IDs of the served peers for the next agent process on this host."""
-        if self._state_store is not None and (acks := self.peers.export_acks()) != self._saved_acks:
+        acks = self.peers.export_acks(self.now_s() - RESPONSE_WINDOW_S)
+        if self._state_store is not None and acks != self._saved_acks:
             self._saved_acks = acks
             self._state_store.write({"host": self._host, "served": acks})
 

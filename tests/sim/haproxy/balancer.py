@@ -145,6 +145,9 @@ class SimulatedBalancer:
         """Latency of each step of the local resync after a reload. Large tables take seconds."""
         self.started_s = 0.0
         """Time at which the current process started."""
+        self.restarted_counts: set[bytes] = set()
+        """The clients whose counts a reload has inherited from a process that no agent had reached since its start.
+        They overwrite the cluster's, and look like counters that an operator has reset."""
         self._had_all_agents = False
         """Whether all agents were connected to the old process at the last reload."""
         self._last_pid = FIRST_PID - 1

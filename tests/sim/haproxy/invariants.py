@@ -77,6 +77,8 @@ class AckChecker:
             old_process = self._balancer.old_process
             if old_process is None or old_process.tables[table.definition.name] in self._taught_s:
                 self._taught_s[table] = now_s
+            elif table.definition.name == WEB_TABLE:
+                self._balancer.restarted_counts.add(key)
         else:
             self._taught_s.setdefault(table, now_s)
         if self._received_after_clear_s.get((table, key), -inf) <= self._site.cleared_s.get(
@@ -226,6 +228,10 @@ class QuiescentChecker:
                 each.name: int(self.sites[0].get_value(WEB_TABLE, client.key, "http_req_cnt", each.config.name))
                 for each in self.balancers
             }
+            for balancer in self.balancers:
+                if client.key in balancer.restarted_counts:
+                    balancer.restarted_counts.remove(client.key)
+                    client.request_counts.pop(balancer.name, None)
             for name, count in counts.items():
                 previous = client.request_counts.get(name, 0)
                 require(

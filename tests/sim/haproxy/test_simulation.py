@@ -18,7 +18,7 @@ from .scenario import BalancerSimulation, run
 SEEDS: Final = (*range(1, 9), 308)
 REGRESSION_SEEDS: Final = (
     126, 133, 685, 821, 864, 1185, 1253, 1382, 1412, 1553, 1733, 1987, 2254, 2606, 2621, 2709, 4465, 5467, 7306,
-    9978, 30098, 30335, 30419, 30565, 31184, 41628, 810162,
+    9978, 30098, 30335, 30419, 30565, 31184, 41628, 810162, 810695, 810722,
 )  # fmt: skip
 """Additional seeds that have detected bugs."""
 
