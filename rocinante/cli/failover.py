@@ -66,7 +66,7 @@ def show_status(
     """List the balancers of all datacenters, and show who would take over from each host and datacenter.
 
     The command changes nothing. With --without, it succeeds only after every balancer has confirmed its state, which
-    normally takes up to 15 s. The exit status is 4 if the result is not safe, and 1 if a name is unknown.
+    normally takes up to 15 s. Its exit status is then 4 if the result is not safe, and 1 if a name is unknown.
 
     JSON output: the response of `GET /v1/failover/status`."""
     places = [name for value in without or () for name in value.split(",")]

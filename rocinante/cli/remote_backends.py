@@ -7,6 +7,7 @@ from rocinante.backends.records import parse_backend_address
 from rocinante.backends.settings import ServiceConfig
 from rocinante.cli.common import CliSettings
 from rocinante.cli.credentials import load_node_config
+from rocinante.cli.output import print_error
 from rocinante.errors import FailedPrecondition, NotFound, RocinanteError
 from rocinante.flows import Backend
 
@@ -20,11 +21,17 @@ def query_remote_backends(settings: CliSettings, services: Iterable[ServiceConfi
     try:
         with settings.connect() as client:
             local = client.cluster.status().datacenter
+            is_linked = bool(client.links())
             for service in services:
                 with suppress(NotFound):
                     statuses = client.backends.list(service.name, sessions=False, stale=True)
                     remote = (item for status in statuses for item in status.backends if {*item.datacenters} - {local})
                     found[service.name] = [parse_backend_address(item.address) for item in remote]
+                if is_linked and not found.get(service.name):
+                    print_error(
+                        f"warning: no other datacenter lists backends of {service.name}. If one will, generate this "
+                        "file again once its balancers run, or its users are logged out here"
+                    )
     except RocinanteError as error:
         raise FailedPrecondition(
             f"cannot query the backends of the other datacenters ({error.message}). Add --no-remote to omit them, "

@@ -22,7 +22,8 @@ from rocinante.tables.flow_rows import StoredFlow
 _VERBS: Final = {BackendState.ENABLED: "enabled", BackendState.DRAINING: "drained", BackendState.DISABLED: "disabled"}
 _RESTORE_SUBJECT: Final = "backends"
 _RESTORE_TEXT: Final = (
-    "the states of the backends were restored: any drain, disable or enable since the backup is undone"
+    "the states of the backends were restored: any drain, disable or enable since the backup is undone, unless a "
+    "linked datacenter has it"
 )
 
 

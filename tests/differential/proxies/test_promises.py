@@ -187,6 +187,7 @@ def test_drain_and_failover_status_vouch_for_no_silent_balancer(fleet):
 
     fleet.wait(is_unknown, poll_s=0.5)
     balancer.start_agent()
+    fleet.wait(lambda: get_outcome() != "unknown")  # a director can miss a close while its agent starts
     users[0].leave()
     fleet.wait_status(drained, safe_to_stop=True)
 

@@ -137,7 +137,8 @@ def test_restore_names_the_backends_that_are_not_enabled(node):
     restored = load_snapshot(node)
     restored.directory.note_restore(7)
     assert take_texts(restored) == [
-        "the states of the backends were restored: any drain, disable or enable since the backup is undone",
+        "the states of the backends were restored: any drain, disable or enable since the backup is undone, unless a "
+        "linked datacenter has it",
         f"backend {A} of web is disabled in the restored data, as set by ann: disk failure",
     ]
 
