@@ -101,10 +101,11 @@ def test_rejected_choice_yields_to_claim_that_found_space(is_agent):
         site.put_flows([FlowRecord(client_flow(9))])
         site.fill_table()
         fleet.run(2)
-        assert [balancer.assign(number, A) for number in range(2)] == [A, A]
+        rejected = range(10, 40)  # too many for the retries in the background to reach the last one
+        assert {balancer.assign(number, A) for number in rejected} == {A}
         fleet.run(1)
-        assert balancer.assign(1, C) == A
+        assert balancer.assign(rejected[0], C) == A
         site.delete_flows([client_flow(9).key()])
-        site.put_flows([FlowRecord(client_flow(0), backend=B)])
+        site.put_flows([FlowRecord(client_flow(rejected[-1]), backend=B)])
         fleet.run(0.6)
-        assert balancer.assign(0, C) == B
+        assert balancer.assign(rejected[-1], C) == B
