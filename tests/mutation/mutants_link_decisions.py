@@ -144,6 +144,12 @@ LINK_DECISIONS: Final = (
         test=f"{_RELEASE_TESTS}::test_timely_release_of_lost_flow_prevents_write_back",
     ),
     rule_mutant(
+        "W1",
+        "a guess that follows a release outranks all later ones",
+        ("client/affinity/requests.py", "state.decided_s + _RELEASE_DELAY_S_MAX", "self._now_s()"),
+        test=f"{_RELEASE_TESTS}::test_guess_after_own_release_yields_to_a_much_later_release",
+    ),
+    rule_mutant(
         "W5",
         "a balancer without a mirror keeps a rejected choice",
         ("client/affinity/table.py", "self._recheck_if_due(assignment, now_s)", "pass"),

@@ -38,8 +38,8 @@ from rocinante.pb.v1.flow_pb2 import (
 )
 
 _IMPOSSIBLE_BACKEND: Final = "0.0.0.0:1"
-_ON_ARRIVAL_MS: Final = 2**62
-"""A decision time that the node limits to its current time."""
+_RELEASE_DELAY_S_MAX: Final = 2 * AFFINITY_REQUEST_TIMEOUT_S
+"""The time after a claim within which a node can have stamped the release that preceded it."""
 QueuedWrite = tuple[FlowAssignment, BackendWrite]
 QueuedRelease = tuple[FlowAssignment, Releasing]
 
@@ -216,7 +216,8 @@ class AffinityRequests:
         if isinstance(state, Moving):
             decided_ms = self._cluster_time.to_cluster_ms(state.decided_s)
         elif state.follows_release:
-            decided_ms = _ON_ARRIVAL_MS
+            decided_s = max(assignment.last_used_s, state.decided_s + _RELEASE_DELAY_S_MAX)
+            decided_ms = self._cluster_time.to_cluster_ms(decided_s)  # the node limits it to its current time
         else:  # a use after another process's release starts a new session
             decided_ms = self._cluster_time.to_cluster_ms(assignment.last_used_s)
         # However far a guess is backdated, it must outrank a write-back of the session that this process has ended.

@@ -31,7 +31,7 @@ class Claim:
     backend: Backend
     decided_s: float
     follows_release: bool = False
-    """Whether the claim is known to be later than the flow's last release, whatever the clocks say."""
+    """Whether the claim follows a release, which the cluster may nevertheless have stamped a little later."""
     expected: Backend | None = None
     """The backend of an outdated record that the write must replace."""
     known_ms: ClassVar[int] = 0

@@ -40,6 +40,21 @@ def test_release_of_expired_flow_prevents_write_back(site_count):
         assert [stored(fleet, 0), *known(user, 1)] == [None, None]
 
 
+def test_guess_after_own_release_yields_to_a_much_later_release():
+    with running_fleet(1) as fleet:
+        guesser, releaser = start(fleet, ttl=60), start(fleet, ttl=60)
+        guesser.assign(0, A)
+        fleet.run(1)
+        guesser.set_cut(True)
+        guesser.release(0)
+        assert guesser.assign(0, B) == B
+        fleet.run(15)
+        releaser.release(0)
+        guesser.set_cut(False)
+        fleet.run(10)
+        assert stored(fleet, 0) is None
+
+
 def test_timely_release_of_lost_flow_prevents_write_back():
     with running_fleet(1) as fleet:
         user, releaser = start(fleet), start(fleet)
