@@ -161,7 +161,8 @@ def _split_sections(snapshot: bytes) -> list[tuple[int, bytes]]:
     return sections
 
 
-SECTIONS = _split_sections(b"".join(snapshot_chunks(populated_machine(entries=25))))
+ROWS_TAG = 7
+SECTIONS = _split_sections(b"".join(snapshot_chunks(populated_machine(entries=60))))
 
 
 @given(st.data())
@@ -196,8 +197,8 @@ def test_mutated_sections_are_rejected_or_restore_cleanly(data: st.DataObject) -
 
 def test_snapshot_with_huge_row_number_is_rejected() -> None:
     sections = list(SECTIONS)
-    tag, payload = sections[6]
-    sections[6] = tag, b"\x80" + payload[1:]
+    position = [tag for tag, _ in sections].index(ROWS_TAG)
+    sections[position] = ROWS_TAG, b"\x80" + sections[position][1][1:]
     with pytest.raises(SnapshotError):
         StateMachine().restore([b"".join(frame_sections(VERSION_OLDEST, sections))])
 
