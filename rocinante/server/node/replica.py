@@ -218,6 +218,7 @@ class Replica:
             transport=self.transport,
             membership=self.membership,
             reports=self.config_reports,
+            recovery=self.recovery,
         )
         self.switch = DrainController(
             self.driver,

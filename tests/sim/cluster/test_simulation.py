@@ -27,6 +27,7 @@ BACKUP_SEEDS = [1_004, 1_014, 1_024]
 WRONG_CLOCK_SEEDS = [1_002, 1_032, 1_042]
 REGRESSION_SEEDS = {
     50: "a lost datacenter did not recover its flows from a replica whose first full sync was interrupted",
+    810321: "nodes without data, whose file omitted a new voter, convinced it that it had been removed",
     5040: "stick entries received in a full sync from one datacenter were not relayed to a third one",
     11970: "a restored datacenter did not get back the keys that it had written after its backup",
     796: "the removed one of two voters restarted and did not participate, but the other was unaware of the removal "

@@ -32,6 +32,7 @@ from rocinante.server.interfaces import ClusterMember, PeerRejection
 from rocinante.server.node import constants
 from rocinante.server.node.config_reports import ConfigReports
 from rocinante.server.node.consensus.membership import MembershipManager
+from rocinante.server.node.consensus.recovery import DataLossRecovery
 from rocinante.server.node.fatal import abort_process
 from rocinante.server.node.persistence.snapshot_stream import SnapshotValidator, decode_members
 from rocinante.server.node.requests.admission import IngressQueue
@@ -71,7 +72,9 @@ class PeerService:
         transport: PeerTransport,
         membership: MembershipManager,
         reports: ConfigReports,
+        recovery: DataLossRecovery,
     ) -> None:
+        self._recovery = recovery
         self._reports = reports
         self.foreign_endpoint = ""
         """The last sender that had this node as a member, but another cluster ID (`server/daemon/lineage.py`)."""
@@ -151,6 +154,8 @@ class PeerService:
         otherwise 0."""
         if self._membership.is_known(sender) or not self._unknown_peers.is_non_member(sender, self._applied.value):
             return 0
+        if self._recovery.active:
+            return 0  # this node may have its members only from a file, which can omit a real one
         if self._core.durable_state.commit < self._membership.last_change_index:
             return 0  # the removal is not durable yet: after a restart, the removed node's vote would be needed again
         self._membership.remove_provisional_peer(sender)
