@@ -63,6 +63,7 @@ lazy from rocinante.state.kv.backend import COUNT_ONLY, BackendFactory
 lazy from rocinante.state.machine import StateMachine
 
 _LACKS_SECRETS: Final = "the backup lacks the YAML, the secret and the callers"
+
 app = typer.Typer(
     cls=ClusterCliGroup,
     help="Save, verify and restore snapshots of the cluster state, and manage periodic backups.",

@@ -6,7 +6,7 @@ from tests.mutation.mutants import MUTANTS
 from tests.support.tools import ROOT
 
 SPECIFICATION = ROOT / "docs/internals/links.md"
-DIRECT_TEST = r"tests/(unit/.+|integration/.+|sim/failover/test_situations\.py)::"
+DIRECT_TEST = r"tests/(unit/.+|integration/.+|sim/failover/test_situations\.py|sim/affinity/test_releases\.py)::"
 """A test that scripts its case, unlike a seed, which drifts."""
 
 

@@ -28,6 +28,7 @@ async def log_in(run: Script) -> User:
     for _ in range(2):
         await user.send_request()
     assert user.lease is None
+    await asyncio.sleep(0.1)  # the agent stores the session after its response
     return user
 
 
