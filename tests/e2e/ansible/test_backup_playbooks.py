@@ -188,7 +188,7 @@ def test_backup_saves_available_datacenters_and_reports_others(hosts: LocalHosts
         status, failure = hosts.run_playbook("playbooks/backup.yml")
         assert status != 0
         assert "No backup of dc2. z: " in failure
-        (file,) = (hosts.root / "backups").iterdir()
+        (file,) = (hosts.root / "backups").glob("*.snap")
         assert (read_header(file).datacenter, file.stat().st_mode & 0o777) == ("dc1", 0o600)
         hosts.systemctl("start", "z")
         with hosts.client("z") as client:
@@ -197,7 +197,8 @@ def test_backup_saves_available_datacenters_and_reports_others(hosts: LocalHosts
     assert status == 0, output
     assert "fatal:" not in output
     assert "Left out: a (down)" in output
-    assert sorted(read_header(file).datacenter for file in (hosts.root / "backups").iterdir()) == ["dc1", "dc1", "dc2"]
+    files = (hosts.root / "backups").glob("*.snap")
+    assert sorted(read_header(file).datacenter for file in files) == ["dc1", "dc1", "dc2"]
 
 
 def test_backup_falls_back_to_next_host(hosts: LocalHosts) -> None:
@@ -206,7 +207,7 @@ def test_backup_falls_back_to_next_host(hosts: LocalHosts) -> None:
     status, failure = hosts.run_playbook("playbooks/backup.yml")
     assert status != 0
     assert "a could not save dc1: injected fault" in failure
-    (file,) = (hosts.root / "backups").iterdir()
+    (file,) = (hosts.root / "backups").glob("*.snap")
     assert read_header(file).datacenter == "dc1"
     assert not [path for name in DC1 for path in hosts.data_dir(name).parent.iterdir() if path.name != name]
 

@@ -34,10 +34,11 @@
           - sh
           - -c
           - >-
-            umask 077 && cd /etc/rocinante && tar --create --dereference --file="$1" --transform='s/^rocinante.secret$/secret/'
+            umask 077 && cd "$2" && tar --create --dereference --file="$1" --transform='s/^rocinante.secret$/secret/'
             $(ls -d rocinante.yaml rocinante.secret secret tokens access.yaml tls/authority.crt ansible.json 2>/dev/null)
           - archive
           - "{{ backup_scratch }}/{{ backup_name }}.secrets.tar"
+          - "{{ backup_config | dirname }}"
       changed_when: true
 
     - name: Fetch the secrets
