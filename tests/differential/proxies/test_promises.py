@@ -164,6 +164,9 @@ def test_deployment_stops_at_a_broken_release(fleet):
     fleet.balancers["dc1"].reload()
     status = fleet.get_status(broken)  # a Python balancer lists nothing between its processes
     assert not (status and status.gets_new_sessions)
+    if fleet.kind == "haproxy":  # it starts with every server up, so that a reload logs no user out
+        fleet.wait_status(broken, health="down")
+        fleet.wait(lambda: list_new_backends(fleet) == {other.address})
     assert list_new_backends(fleet) == {other.address}
 
 
