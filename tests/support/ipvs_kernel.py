@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from rocinante.agents.ipvs.kernel_state import IpvsKernel
+from tests.support.ports import free_port
 
 NAT, LOCAL, TUNNEL, DIRECT, INACTIVE, TEMPLATE = 0, 1, 2, 3, 0x100, 0x1000
 TCP, UDP, SCTP = 6, 17, 132
@@ -168,10 +169,7 @@ class FakeKernel:
         membership = socket.inet_aton(_GROUP) + socket.inet_aton("127.0.0.1")
         self.backup.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, membership)
         self._master.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton("127.0.0.1"))
-        # Like a test's free TCP port, the port of this bound socket is unique among the running tests.
-        self._port_claim = socket.socket(type=socket.SOCK_DGRAM)
-        self._port_claim.bind(("127.0.0.1", 0))
-        self.ipvs = IpvsKernel(proc, self._port_claim.getsockname()[1], self.backup.getsockname()[1])
+        self.ipvs = IpvsKernel(proc, free_port(), self.backup.getsockname()[1])
         self._master.connect((_GROUP, self.ipvs.master_port))
         (proc / "sys/net/ipv4/vs").mkdir(parents=True)
         (proc / "net").mkdir()
@@ -232,5 +230,5 @@ class FakeKernel:
     def close(self) -> None:
         self._is_closed = True
         self._thread.join()
-        for sock in (self.backup, self._master, self._port_claim):
+        for sock in (self.backup, self._master):
             sock.close()
