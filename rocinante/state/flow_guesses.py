@@ -1,4 +1,4 @@
-"""Keeps an arriving release from ending a guess that was made after it (cluster version 9 and later).
+"""Keeps an arriving release from ending a later guess (cluster version 9 and later).
 
 A guess is backdated, so that it loses to the assignments that have yet to arrive (W3 in docs/internals/links.md). Its
 timestamp can therefore precede a release that is also on its way. A *guess note* keeps the time of the decision. If a

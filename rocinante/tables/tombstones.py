@@ -86,10 +86,10 @@ class _TombstoneLog:
 
     def find_all(self, keys: RawArray) -> RawArray:
         """Returns all tombstones of these keys. It reads the whole log."""
-        wanted = RowStore(keys.dtype.itemsize, _TIMESTAMP_BYTES, len(keys))  # only its index is used
-        wanted.put(keys, np.zeros(len(keys), wanted.slots.dtype))
+        requested = RowStore(keys.dtype.itemsize, _TIMESTAMP_BYTES, len(keys))  # only its index is used
+        requested.put(keys, np.zeros(len(keys), requested.slots.dtype))
         chunks = (self._parse_records(bytes(chunk.records), keys.dtype.itemsize) for chunk in self.chunks)
-        return np.concatenate([chunk[wanted.find(np.ascontiguousarray(chunk["key"])) >= 0] for chunk in chunks])
+        return np.concatenate([chunk[requested.find(np.ascontiguousarray(chunk["key"])) >= 0] for chunk in chunks])
 
     def _refresh_index(self, key_bytes: int) -> RowStore:
         if self._index is None or self._index.live > 2 * max(self.count, constants.TOMBSTONES_MIN):

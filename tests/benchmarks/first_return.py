@@ -20,6 +20,7 @@ SERVICES: Final = {
     "web": {"cookie": "route", "issued": True, "check": False, "backends": ["127.0.0.1:1", "127.0.0.1:2"]}
 }
 INTERVAL_S: Final = 0.005
+"""Paces the load, so that each request finds the agent idle."""
 
 
 def route(connection: socket.socket, cookie: bytes) -> tuple[bytes, float]:

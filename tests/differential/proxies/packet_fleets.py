@@ -76,8 +76,8 @@ class PacketFleet(Fleet):
 
     def wait_replicated(self, _app) -> None:
         def is_replicated() -> bool:
-            wanted = {tuple(item) for item in self._call("list_connections")}
-            return all(wanted <= balancer.list_connections() for balancer in self.balancers.values())
+            expected = {tuple(item) for item in self._call("list_connections")}
+            return all(expected <= balancer.list_connections() for balancer in self.balancers.values())
 
         self.wait(is_replicated, "both balancers have the connections")
 

@@ -70,12 +70,12 @@ def accept_forever(listener: socket.socket, handle: Callable[[socket.socket], No
 def serve_name(host: NamespaceHost, protocol: str, address: str, port: int) -> None:
     """Answers each message with the host's name and the client's port, as the host sees it."""
 
-    def answer_stream(connection: socket.socket) -> None:
+    def respond_on_stream(connection: socket.socket) -> None:
         with connection:
             while connection.recv(100):
                 connection.send(f"{host.name} {connection.getpeername()[1]}".encode())
 
-    def answer_datagrams() -> None:
+    def respond_to_datagrams() -> None:
         while True:
             client = sock.recvfrom(100)[1]
             sock.sendto(f"{host.name} {client[1]}".encode(), client)
@@ -83,10 +83,10 @@ def serve_name(host: NamespaceHost, protocol: str, address: str, port: int) -> N
     sock = open_socket(host, protocol, address)
     sock.bind((address, port))
     if protocol == "UDP":
-        start_thread(answer_datagrams)
+        start_thread(respond_to_datagrams)
     else:
         sock.listen()
-        start_thread(accept_forever, sock, answer_stream)
+        start_thread(accept_forever, sock, respond_on_stream)
 
 
 def relay_port(host: NamespaceHost, port: int, target: str) -> socket.socket:

@@ -153,7 +153,7 @@ class AckChecker:
             return True  # the entry was cleared, but this agent did not know yet
         has_other_server = bool(update.server) and (
             self._site.get_value(name, update.key, "server_key") not in (0, update.server)
-            # Another load balancer has just made the same choice, and the agent still had the previous server.
+            # Another load balancer has just chosen the same server, and the agent still had the previous one.
             or self._site.replaced_s.get((name, update.key), -inf) > update.used_s - RESPONSE_TIME_MAX_S
         )
         taught_s = max(self._first_contact_s[peer], self._taught_s.get(table, -inf))
